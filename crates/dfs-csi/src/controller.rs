@@ -36,11 +36,11 @@ use crate::{
     record::VolumeSource,
 };
 
-/// The key of the volume's directory in the volume context. It only informs administrators: the
-/// node service derives the directory from the volume id.
+/// The key in the CSI volume context whose value is the volume's directory. The value only informs
+/// administrators: the node service derives the directory from the volume id.
 const CONTEXT_PATH_KEY: &str = "path";
-/// Interval at which stale tokens are replaced, and deleted volumes that no longer have snapshots
-/// are removed.
+/// Interval at which revoked or outdated join tokens of volumes are replaced, and deleted volumes
+/// that no longer have snapshots are removed.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(300);
 const MAINTENANCE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
@@ -73,7 +73,7 @@ pub enum ControllerError {
 }
 
 /// Serves the identity and controller services on `endpoint` until `shutdown` completes. Operations
-/// that are in progress then are cancelled, and completed by their next retry.
+/// that are still in progress are then cancelled, and complete when Kubernetes retries them.
 ///
 /// # Errors
 /// `dfs` does not have an admin credential, or the socket cannot be created.
@@ -138,7 +138,8 @@ impl ControllerService {
     }
 
     async fn replace_tokens(&self, id: &ObjectId) -> Result<(), CsiError> {
-        // A concurrent deletion would miss the new tokens.
+        // The volume is locked, because a concurrent deletion would revoke only the old tokens and
+        // leave the new ones valid.
         let target = OperationTarget::Volume(id.key().clone());
         let _guard = self.operations.begin(target, None)?;
         self.provisioner.replace_tokens(id).await
@@ -201,7 +202,8 @@ impl ControllerService {
         let expand = async move { provisioner.expand_volume(&id, range).await };
         Ok(csi::ControllerExpandVolumeResponse {
             capacity_bytes: bytes_to_wire(self.operations.run(guard, expand).await?),
-            // The leader enforces the quota.
+            // The capacity is a quota that the metadata leader enforces, so nothing changes on the
+            // nodes.
             node_expansion_required: false,
         })
     }
@@ -261,8 +263,8 @@ impl ControllerService {
         request: csi::GetCapacityRequest,
     ) -> Result<csi::GetCapacityResponse, CsiError> {
         let parameters = request::volume_parameters(&request.parameters)?;
-        // The external provisioner sends a capability with the mode UNKNOWN, so only the access type
-        // is checked.
+        // The external provisioner sends a capability with the mode UNKNOWN, so only the access
+        // type is checked.
         let wants_block = request.volume_capabilities.iter().any(|capability| {
             matches!(
                 capability.access_type,

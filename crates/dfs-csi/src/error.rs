@@ -21,7 +21,8 @@ pub enum CsiError {
     /// No snapshot has this id.
     #[error("snapshot {0:?} does not exist")]
     SnapshotNotFound(String),
-    /// The name belongs to an object that differs from the requested one in this respect.
+    /// The name belongs to an existing volume or snapshot that differs from the requested one. The
+    /// field names the property that differs.
     #[error("the name is in use with a different {0}")]
     NameConflict(&'static str),
     /// The size of the volume or of its source exceeds the requested limit.
@@ -47,7 +48,9 @@ pub enum CsiError {
     /// The pagination token was not issued by this driver.
     #[error("starting_token is invalid; list again from the start")]
     InvalidPageToken,
-    /// The tokens in a volume's record were not derived from the key of this plugin.
+    /// A node plugin mounts a volume with a join token that it derives from the driver key
+    /// (`--key-file`). The token hashes that the controller has stored for the volume do not match,
+    /// so the two plugins have different keys.
     #[error(
         "its tokens were derived from another driver key; restart the controller and the node \
          plugins with the same --key-file"
@@ -92,8 +95,10 @@ impl CsiError {
         }
     }
 
-    /// Returns whether the sidecars assume that the call may still take effect, and therefore retry
-    /// it even if its object is no longer wanted. After any other error, nothing may be left behind.
+    /// Returns whether the error leaves the outcome of the call open. After such an error, the CSI
+    /// sidecars retry the call even if its volume or snapshot is no longer wanted, and then delete
+    /// the result. After any other error they assume that nothing was created, so the driver must
+    /// clean up itself.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::Aborted)
@@ -108,8 +113,9 @@ impl CsiError {
     }
 }
 
-/// `NotFound`, `AlreadyExists` and `InvalidArgument` are not passed on, because in CSI they describe
-/// the request, and callers do not retry them unchanged.
+/// Maps an error code of the cluster to a gRPC code. `NotFound`, `AlreadyExists` and
+/// `InvalidArgument` are not passed on, because in CSI they mean that the request is at fault, and
+/// callers do not retry it unchanged.
 fn cluster_code(code: ErrorCode) -> Code {
     match code {
         ErrorCode::NotLeader
@@ -121,8 +127,8 @@ fn cluster_code(code: ErrorCode) -> Code {
         | ErrorCode::ClusterTooSmall
         | ErrorCode::NoSpaceYet
         | ErrorCode::SessionExpired => Code::Unavailable,
-        // Another controller has changed a record, or the session of a crashed one still holds name
-        // reservations.
+        // Another controller has changed a record, or the session of a crashed controller still
+        // reserves the name of a file that it was creating.
         ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists | ErrorCode::NotEmpty => {
             Code::Aborted
         }

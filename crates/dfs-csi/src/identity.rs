@@ -47,8 +47,8 @@ impl Identity for IdentityService {
         }))
     }
 
-    /// Does not contact the cluster: a failed probe restarts the plugin, which does not end an
-    /// outage of the cluster.
+    /// Always reports that the plugin is ready, without contacting the cluster. Kubernetes restarts
+    /// a plugin whose probe fails, which would not help in an outage of the cluster.
     async fn probe(
         &self,
         _: Request<csi::ProbeRequest>,

@@ -1,4 +1,5 @@
-//! The driver key, from which the join tokens of all volumes are derived.
+//! The driver key, from which the join tokens of all volumes are derived. A node plugin exchanges a
+//! volume's join token for the credential with which it mounts the volume.
 //!
 //! The key is never stored in the cluster, so read access to the cluster, such as that of a backup
 //! job, yields no token.

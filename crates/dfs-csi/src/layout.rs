@@ -18,7 +18,8 @@ use dfs_types::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of a key. An id then has at most 64 bytes, like the name of a credential.
+/// Maximum length of a `NameKey`. An id then has at most 64 bytes, which is the limit for the name
+/// of a credential.
 const KEY_BYTES_MAX: usize = 47;
 /// Number of hexadecimal digits in the random part of an id.
 const SUFFIX_DIGITS: usize = 16;
@@ -80,8 +81,9 @@ fn is_hex(text: &str, digits: usize) -> bool {
 
 /// The id of a volume or snapshot: `KEY-RANDOM`, at most 64 letters, digits, `-` and `_`.
 ///
-/// The key locates the record. The random part gives a volume that reuses a name another directory,
-/// which the credentials of its predecessor cannot reach.
+/// The key locates the record. Because of the random part, a volume that reuses the name of a
+/// deleted volume gets another directory, which the credentials of the deleted volume cannot
+/// access.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ObjectId {
@@ -141,7 +143,8 @@ impl fmt::Display for ObjectId {
     }
 }
 
-/// The absolute paths of the driver's files in the cluster. It is parsed from the root directory.
+/// The absolute paths of the driver's files in the cluster. A layout is parsed from the path of the
+/// driver's root directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     /// Normalized and without a trailing slash, so it is empty for `/`.
@@ -156,7 +159,8 @@ impl FromStr for Layout {
         let layout = Self {
             root: root.as_str().trim_end_matches('/').to_owned(),
         };
-        // The longest path of a volume must fit into a credential.
+        // A volume's credential contains the path of the volume, so the longest possible path must
+        // fit.
         layout.volume_scope(&ObjectId::generate(NameKey("x".repeat(KEY_BYTES_MAX))))?;
         Ok(layout)
     }

@@ -2,7 +2,8 @@
 //!
 //! Staging starts one `mount.dfs` per volume, and publishing bind-mounts it into a pod. The mount
 //! processes run outside of the plugin's container, so the plugin can be restarted, deleted or
-//! upgraded while applications use their volumes. See `docs/adr/0031-csi-mounts-outlive-the-plugin.md`.
+//! upgraded while applications use their volumes. See
+//! `docs/adr/0031-csi-mounts-outlive-the-plugin.md`.
 
 mod args;
 mod credentials;
@@ -37,8 +38,9 @@ use service::NodeService;
 
 /// Interval between log rotations and removals of unused files.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay before a failed upgrade of a mount is retried. It doubles each time, because an attempt
-/// can pause the mount's requests.
+/// Delay before a failed adoption is retried. To *adopt* a mount that a previous plugin process has
+/// started is to update its resolver configuration and upgrade its program. The delay doubles each
+/// time, because an upgrade attempt can pause the mount's requests.
 const ADOPTION_BACKOFF_MIN: Duration = Duration::from_secs(5);
 const ADOPTION_BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
 

@@ -3,8 +3,9 @@
 //! A record is written before the object that it describes and removed after it, so a retry always
 //! finds the remains of an interrupted call. Records contain no secrets.
 //!
-//! Unknown keys are ignored, and lost when a record is rewritten. A later release prevents both with
-//! the key `format`.
+//! Unknown JSON keys are ignored, and lost when a record is rewritten. A later release whose keys
+//! must not be ignored can set the key `format` to a higher version, which makes this release
+//! refuse the record.
 
 use std::num::NonZeroU64;
 
@@ -20,7 +21,8 @@ use crate::{
     layout::{Layout, ObjectId},
 };
 
-/// The version of the records, which is also that of a record without the key `format`.
+/// The format version that this release supports. A record without the key `format` has this
+/// version.
 const FORMAT: u32 = 1;
 
 /// The record of a volume.
@@ -52,7 +54,8 @@ pub enum VolumeState {
     Ready,
 }
 
-/// The settings of a volume's subvolume. `None` stands for the default of the cluster or the driver.
+/// The settings of a volume's subvolume. `None` stands for the default of the cluster or the
+/// driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VolumeParameters {
     /// The replication factor.
@@ -75,10 +78,12 @@ pub enum VolumeSource {
     Volume(ObjectId),
 }
 
-/// Identifies the join tokens of a volume, whose secrets only the [`DriverKey`] yields.
+/// Identifies the join tokens of a volume by their hashes. The secrets can be derived only with the
+/// [`DriverKey`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VolumeTokens {
-    /// Incremented at each replacement, because a revoked secret cannot become valid again.
+    /// An input of the derivation. It is incremented whenever the tokens are replaced, because a
+    /// revoked secret cannot become valid again.
     generation: u64,
     #[serde(with = "hex_digest")]
     read_only_sha256: [u8; 32],
@@ -86,7 +91,8 @@ pub struct VolumeTokens {
     read_write_sha256: [u8; 32],
 }
 
-/// The record of a snapshot. The snapshot of the subvolume has the id as its name.
+/// The record of a CSI snapshot. The corresponding snapshot of the volume's subvolume is named
+/// after `id`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     /// The CSI snapshot id.
@@ -124,8 +130,8 @@ impl VolumeRecord {
         Ok(record.filter(|record| record.id == *id))
     }
 
-    /// Returns the token that grants `access` to the volume. Its addresses and its certificate
-    /// authority are those of the connection `dfs`.
+    /// Returns the join token that grants `access` to the volume. The metadata addresses and the
+    /// certificate authority in the token are taken from the client `dfs`.
     ///
     /// # Errors
     /// [`CsiError::KeyMismatch`] if the volume's tokens were not derived from `key`.

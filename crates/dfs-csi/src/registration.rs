@@ -30,7 +30,8 @@ pub mod proto {
 /// Returns the path of the registration socket in the kubelet's `plugins_registry` directory.
 ///
 /// The kubelet sends this path, percent-encoded, as the HTTP/2 `:authority`. `h2` rejects `%` in a
-/// host name but accepts it in the user information, which ends at `@`.
+/// host name but accepts it in the user information, which ends at `@`. The file name therefore
+/// contains an `@`, after all the encoded slashes.
 #[must_use]
 pub fn socket_path(directory: &Path) -> PathBuf {
     directory.join(format!("{DRIVER_NAME}@registration.sock"))

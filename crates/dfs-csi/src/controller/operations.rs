@@ -1,4 +1,4 @@
-//! The table of operations in progress.
+//! The controller's table of operations in progress.
 //!
 //! An operation runs in its own task, so it continues when the caller's deadline cancels the RPC. A
 //! clone that takes longer than the sidecar's timeout therefore still finishes: retries get
@@ -42,7 +42,8 @@ pub(super) struct OperationGuard {
 }
 
 impl OperationTable {
-    /// Reserves `target` for an operation that reads the snapshot `source`, if one is given.
+    /// Reserves `target` for an operation. If the operation creates a volume from a snapshot,
+    /// `source` is that snapshot, which cannot be deleted in the meantime.
     pub(super) fn begin(
         &self,
         target: OperationTarget,
@@ -78,7 +79,8 @@ impl OperationTable {
         let span = tracing::info_span!("operation", on = ?guard.target);
         let task = async move {
             let result = operation.await;
-            // The caller's next request must not find the target reserved.
+            // The guard is dropped before the response is sent, so that the caller's next request
+            // does not find the target still reserved.
             drop(guard);
             if let Err(Err(error)) = sender.send(result) {
                 tracing::warn!(%error, "the operation failed after its request was cancelled");

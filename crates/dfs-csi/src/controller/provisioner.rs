@@ -1,16 +1,21 @@
 //! Creates and deletes volumes and snapshots in the cluster.
 //!
+//! A volume is a subvolume with a quota, a *record* (a small JSON file in the cluster), and two
+//! *join tokens*, read-only and read-write, which node plugins exchange for the credentials of
+//! their mounts. The secrets of the tokens are derived from the driver key that all plugins share.
+//!
 //! The provisioner keeps no state in memory. Every step is idempotent and depends only on the
 //! records and the cluster, so repeating an interrupted call completes it.
 //!
-//! - **Creating a volume** writes its record as [`VolumeState::Creating`], builds the subvolume, and
-//!   then marks the record as ready. No other call sees the volume before that.
+//! - **Creating a volume** writes its record as [`VolumeState::Creating`], builds the subvolume,
+//!   and then marks the record as ready. No other call sees the volume before that.
 //! - **Deleting a volume** first renames its record to [`Layout::deleted_record`], which frees the
-//!   name atomically. A snapshot cannot outlive its subvolume, so an empty subvolume and the renamed
-//!   record remain until the last snapshot is deleted.
-//! - **Replacing the tokens of a volume** revokes the old ones, records the new ones, and then
-//!   registers them. The record thus names every valid token at all times, and an interruption
-//!   leaves it with revoked or unknown tokens, which are replaced again.
+//!   name atomically. A snapshot cannot outlive its subvolume, so an empty subvolume and the
+//!   renamed record remain until the last snapshot is deleted.
+//! - **Replacing the tokens of a volume** revokes the old tokens, writes the hashes of the new
+//!   tokens to the record, and then registers the new tokens with the cluster. The record thus
+//!   names every valid token at all times. After an interruption it names revoked or unregistered
+//!   tokens, which the periodic maintenance replaces again.
 //!
 //! The caller runs at most one mutating call per volume name and per snapshot name at a time.
 
@@ -50,7 +55,8 @@ use crate::{
 
 /// A volume's tokens are valid until they are replaced or the volume is deleted.
 const TOKEN_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-/// Pods may run as any user. Isolation comes from the credential and from the parent directory.
+/// The mode of a volume's directory, which is open to all because pods may run as any user. Volumes
+/// are isolated by their credentials, and by the mode of their parent directory.
 const VOLUME_MODE: u32 = 0o777;
 /// Keeps the users of other mounts away from the volumes and their records.
 const LAYOUT_MODE: u32 = 0o700;
@@ -58,7 +64,8 @@ const LAYOUT_MODE: u32 = 0o700;
 const REQUESTS_PARALLEL: usize = 32;
 /// Number of locks among which the subvolumes are distributed.
 const SUBVOLUME_LOCKS: usize = 256;
-/// A quarter of the default of ext4, so that a volume can be filled with files of 4 KiB.
+/// The default capacity per inode of the quota. It is a quarter of ext4's default, so that a volume
+/// can be filled with files of 4 KiB.
 const BYTES_PER_INODE_DEFAULT: NonZeroU64 = NonZeroU64::new(4096).expect("not zero");
 /// The inode quota of the smallest volumes.
 const INODES_MIN: u64 = 1024;
@@ -92,8 +99,9 @@ pub(super) struct Provisioner {
     admin: AdminClient,
     layout: Layout,
     key: DriverKey,
-    /// Serialize the snapshots of a volume with its removal, so that no snapshot contains a partly
-    /// removed tree. No task holds two of them.
+    /// These locks serialize taking a snapshot of a volume with removing the volume, so that no
+    /// snapshot contains a partly removed tree. A hash of the volume id selects the lock. No task
+    /// holds two of the locks.
     subvolume_locks: [Mutex<()>; SUBVOLUME_LOCKS],
     lock_hasher: RandomState,
 }
@@ -110,7 +118,8 @@ impl Provisioner {
         }
     }
 
-    /// Creates the directories of the layout, unless they exist, and checks that only root can write to them.
+    /// Creates the directories of the layout, unless they exist, and checks that only root can
+    /// write to them.
     pub(super) async fn create_layout(&self) -> Result<(), CsiError> {
         let volumes = self.layout.volumes();
         if let Some(root) = Path::new(&volumes).parent() {
@@ -123,8 +132,9 @@ impl Provisioner {
             self.layout.snapshot_records(),
         ] {
             self.create_directory(&path, LAYOUT_MODE).await?;
-            // Another user may have taken the name first. The controller would then revoke the tokens and delete the
-            // directories that this user's records name, with the rights of an administrator.
+            // Another user may have created the directory first, and could then plant records in
+            // it. Acting on those records, the controller would revoke tokens and delete
+            // directories of that user's choice, with the rights of an administrator.
             let attr = self.dfs.symlink_metadata(&path).await?.into_attr();
             if attr.kind != FileKind::Directory || attr.uid != 0 || attr.mode & 0o022 != 0 {
                 let reason = "it is not a directory that only root can write to; check its content, \
@@ -224,7 +234,8 @@ impl Provisioner {
         failpoint::hit(Failpoint::CsiDirectoryCreated);
         let root = self.dfs.symlink_metadata(&path).await?.into_attr();
         let subvolume = self.create_subvolume(root.ino).await?;
-        // The inode limit follows the content, because the source may have had a higher one.
+        // The inode limit is set only after the content has been copied, because the source may
+        // have more inodes than the new volume's limit would allow.
         self.set_quota(subvolume.id, record.initial_bytes, None)
             .await?;
         let parameters = record.parameters;
@@ -253,7 +264,7 @@ impl Provisioner {
         }
         self.set_quota(subvolume.id, record.initial_bytes, Some(inodes))
             .await?;
-        // An interrupted creation may have started with another key.
+        // An interrupted creation may have derived the tokens from another driver key.
         if !record.matches_key(&self.key) {
             version = self.record_new_tokens(record, version).await?;
         }
@@ -282,7 +293,8 @@ impl Provisioner {
                 Err(error) => tracing::warn!(%error, "cannot check the tokens of a volume"),
             }
         }
-        // Listed after the records, so that the tokens of a new volume do not seem to be unknown.
+        // The tokens are listed after the records are read. In the opposite order, a volume that
+        // became ready in between would seem to have unregistered tokens.
         let tokens = self.admin.send(v1::ListTokensRequest {}).await?.tokens;
         let valid: HashSet<&[u8]> = tokens
             .iter()
@@ -297,7 +309,8 @@ impl Provisioner {
         Ok(records.into_iter().map(|record| record.id).collect())
     }
 
-    /// Replaces both tokens of a volume, unless it is deleted. Its credentials stay valid.
+    /// Replaces both join tokens of a volume, unless the volume is deleted. The credentials that
+    /// were obtained with the old tokens stay valid.
     pub(super) async fn replace_tokens(&self, id: &ObjectId) -> Result<(), CsiError> {
         let path = self.layout.record(id.key());
         let found = record::read_versioned::<VolumeRecord>(&self.dfs, &path).await?;
@@ -394,8 +407,8 @@ impl Provisioner {
         }
     }
 
-    /// Deletes a volume in any state, if it exists. Its snapshots remain usable. No data is written,
-    /// so this also works in a full cluster.
+    /// Deletes a volume in any state, if it exists. Its snapshots remain usable. No data is
+    /// written, so this also works in a full cluster.
     pub(super) async fn delete_volume(&self, id: &ObjectId) -> Result<(), CsiError> {
         if let Some(record) = VolumeRecord::load(&self.dfs, &self.layout, id).await? {
             self.release_source(&record).await?;
@@ -430,15 +443,16 @@ impl Provisioner {
         }
         optional(self.dfs.remove_dir_all(&path).await)?;
         failpoint::hit(Failpoint::CsiDirectoryRemoved);
-        // In the trash, the data would follow the policy of the cluster instead of the volume's.
+        // The subvolume is gone, so files left in the trash would follow the cluster's policy, such
+        // as its trash retention, instead of the volume's.
         self.empty_trash(&path).await?;
         optional(self.dfs.remove_file(&record_path).await)?;
         tracing::info!(%id, "removed the directory of the volume");
         Ok(())
     }
 
-    /// Removes the deleted volumes that were retained for snapshots which an administrator has
-    /// deleted since. No CSI call refers to these volumes again.
+    /// Removes the deleted volumes that were kept only for their snapshots, if an administrator has
+    /// since deleted those snapshots directly. No CSI call would ever remove these volumes.
     pub(super) async fn purge_unreferenced(&self) -> Result<(), CsiError> {
         for name in self.file_names(&self.layout.deleted_records()).await? {
             let Ok(id) = name.parse() else { continue };
@@ -581,7 +595,8 @@ impl Provisioner {
             .await
         {
             Ok(snapshot) => Ok(snapshot_status(record, &snapshot)),
-            // Only these errors prove that the snapshot does not exist.
+            // The record is removed only after these errors, which prove that the snapshot was not
+            // taken.
             Err(error @ (CsiError::VolumeNotFound(_) | CsiError::LimitReached(_))) => {
                 self.dfs.remove_file(&path).await?;
                 Err(error)
@@ -590,7 +605,8 @@ impl Provisioner {
         }
     }
 
-    /// Deletes a snapshot if it exists, and its volume if that was retained only for it.
+    /// Deletes a snapshot if it exists. If its volume is deleted and was kept only for this
+    /// snapshot, removes the volume too.
     pub(super) async fn delete_snapshot(&self, id: &ObjectId) -> Result<(), CsiError> {
         let Some(record) = self.snapshot_record(id).await? else {
             return Ok(());
@@ -678,8 +694,8 @@ impl Provisioner {
         Ok(snapshot)
     }
 
-    /// Deletes the snapshot `name` of a volume's subvolume if it exists, and then the remains of the
-    /// volume if it is deleted.
+    /// Deletes the snapshot `name` of a volume's subvolume if it exists, and then the remains of
+    /// the volume if it is deleted.
     async fn drop_snapshot(&self, volume: &ObjectId, name: &str) -> Result<(), CsiError> {
         if let Some(snapshot) = self.subvolume_snapshot(volume, name).await? {
             self.admin.delete_snapshot(SnapshotId(snapshot.id)).await?;
@@ -721,7 +737,8 @@ impl Provisioner {
         if let Some(subvolume) = self.find_subvolume(id).await? {
             return Ok(subvolume);
         }
-        // Reports a concurrent deletion.
+        // If the volume was deleted concurrently, this fails with `VolumeNotFound` instead of the
+        // error below.
         self.volume_record(&id.to_string()).await?;
         Err(CsiError::Damaged {
             path: self.layout.volume(id),
@@ -816,7 +833,8 @@ impl Provisioner {
     }
 }
 
-/// Returns the quota of a volume, or its initial capacity if an administrator has cleared the quota.
+/// Returns the quota of a volume, or its initial capacity if an administrator has cleared the
+/// quota.
 fn capacity(record: &VolumeRecord, subvolume: &v1::SubvolumeInfo) -> u64 {
     let quota = subvolume.quota.and_then(|quota| quota.bytes);
     quota.unwrap_or(record.initial_bytes)

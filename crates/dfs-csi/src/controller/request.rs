@@ -16,7 +16,8 @@ use crate::{
 const NAME_BYTES_MAX: usize = 128;
 /// The capacity of an empty volume if the request has no minimum.
 const CAPACITY_BYTES_DEFAULT: u64 = 1 << 30;
-/// The prefix of the parameters that the sidecars add, such as the name of the claim.
+/// The prefix of the parameters that the CSI sidecars add, such as the name of the
+/// PersistentVolumeClaim.
 const RESERVED_PARAMETER_PREFIX: &str = "csi.storage.k8s.io/";
 /// The limits of a subvolume's policy. The leader enforces them too, but only after the volume's
 /// directory has been created.
@@ -108,8 +109,9 @@ impl CapacityRange {
     }
 }
 
-/// The position and size of one page of a listing. Objects are ordered by key, so a token stays
-/// valid when its object is deleted.
+/// The position and size of one page of a listing. Objects are ordered by key, and a pagination
+/// token contains the last key of the previous page, so the token stays valid when that object is
+/// deleted.
 #[derive(Debug)]
 pub(super) struct PageRequest {
     pub(super) after: Option<NameKey>,
@@ -227,7 +229,8 @@ fn expect_value<T>(
     parsed.ok_or_else(|| invalid(format!("parameter {key} must be {expected}, not {text:?}")))
 }
 
-/// An id that the driver cannot have issued is not found, like any other unknown id.
+/// Parses the source of a new volume. A malformed id is reported as not found, like any other
+/// unknown id.
 fn volume_source(source: csi::VolumeContentSource) -> Result<VolumeSource, CsiError> {
     match source.r#type {
         Some(volume_content_source::Type::Snapshot(source)) => {

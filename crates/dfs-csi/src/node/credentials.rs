@@ -1,7 +1,7 @@
-//! Obtains the credential of a mount, which reaches only its volume.
+//! Obtains the credential of a mount, which gives access only to the mount's volume.
 //!
-//! A node reuses its key when it mounts a volume again. Otherwise every pod restart would add a
-//! credential that the cluster must record and finally revoke.
+//! A node reuses the credential's private key when it mounts a volume again. Otherwise every pod
+//! restart would add a credential that the cluster must record and finally revoke.
 
 use std::{
     fs, io,
@@ -21,7 +21,7 @@ use crate::{
     record::VolumeRecord,
 };
 
-/// Time after its last use for mounting at which a key is removed from the node.
+/// A private key is removed from the node when it has not been used for mounting for this long.
 const KEY_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Exchanges the join tokens of volumes for credentials.
@@ -30,7 +30,7 @@ pub(super) struct CredentialSource {
     dfs: Dfs,
     layout: Layout,
     driver_key: DriverKey,
-    /// Contains the last credential of each volume and access.
+    /// Contains the last credential for each volume and access mode (read-only or read-write).
     directory: PathBuf,
     runtime: Handle,
 }

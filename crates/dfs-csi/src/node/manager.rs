@@ -76,7 +76,8 @@ pub(super) struct MountManager {
     launch: LaunchContext,
     credentials: CredentialSource,
     operations: VolumeLocks,
-    /// Separate from `operations`, so that a hung statfs(2) cannot prevent unmounting.
+    /// Locks for `stats`. They are separate from `operations`, so that a hung statfs(2) cannot
+    /// prevent unmounting.
     stats_requests: VolumeLocks,
     runtime: Handle,
     _state_lock: DirLock,
@@ -163,8 +164,9 @@ impl MountManager {
         if record.is_none_or(|record| record.staging_path != staging_path) {
             return Ok(());
         }
-        // Data of memory mappings and of `write_behind` may still be uncommitted, and the next pod
-        // may start on another node as soon as this call returns.
+        // Wait for the mount process to exit. Data written through memory mappings or with
+        // `write_behind` may still be uncommitted, and the next pod may start on another node as
+        // soon as this call returns.
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while sandbox.state()? != SandboxState::Stopped && Instant::now() < deadline {
             thread::sleep(EXIT_POLL_INTERVAL);
@@ -191,7 +193,8 @@ impl MountManager {
             .ok_or(NodeError::NotStaged(staging_path))?;
         let staged = match self.running_mount(&record)? {
             Some(staged) => staged,
-            // The kubelet does not stage a volume again while any pod on the node uses it.
+            // The staged mount has died. It is replaced here, because the kubelet does not stage a
+            // volume again while any pod on the node uses it.
             None => self.mount(&record)?,
         };
         if staged.flags.read_only && !flags.read_only {
@@ -207,7 +210,8 @@ impl MountManager {
             }
             return Ok(());
         }
-        // Any other mount of this volume is a dead predecessor of the staged one.
+        // If the volume is mounted here with another device number, that is a bind mount of an
+        // earlier staged mount, which has died.
         self.unmount(id, &target_path)?;
         create_mount_point(&target_path)?;
         mount_points::bind(&record.staging_path, &target_path, flags)?;
@@ -221,7 +225,7 @@ impl MountManager {
         let _guard = self.operations.lock(id)?;
         let target_path = mount_points::resolve(target_path)?;
         self.unmount(id, &target_path)?;
-        // Never recursive: rmdir(2) cannot delete data, whatever is mounted.
+        // The removal is never recursive: rmdir(2) cannot delete data, whatever is mounted.
         match fs::remove_dir(&target_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             result => result.with_context(|| format!("cannot remove {}", target_path.display()))?,
@@ -239,7 +243,8 @@ impl MountManager {
         let Some(point) = point.filter(|point| point.is_mount_of(&self.layout.volume(id))) else {
             return Err(NodeError::NotMounted(path));
         };
-        // The control socket has a timeout, and statfs(2) has none.
+        // The control socket is asked first, because that request has a timeout, while statfs(2) on
+        // a hung mount would block forever.
         let probe = self.mount_status(point).and_then(|status| {
             let usage = atomic_file::file_system_usage(&path).context("statfs failed")?;
             Ok((status, usage))
@@ -268,8 +273,9 @@ impl MountManager {
         Ok(names.filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// Gives the mount of a previous plugin the current resolver configuration, and upgrades it by
-    /// a mount takeover if it runs another program.
+    /// Adopts a mount that a previous plugin process has started, by giving it the current resolver
+    /// configuration. If the mount runs another version of `mount.dfs`, it is also upgraded by a
+    /// takeover, in which a new process continues to serve the mount without unmounting.
     ///
     /// # Errors
     /// The attempt should be repeated later. The mount continues with its current program.
@@ -302,7 +308,8 @@ impl MountManager {
         self.program
             .link_into(sandbox.root())
             .context("cannot install the new mount.dfs")?;
-        // Committing dirty data can take long, and pods can be published in the meantime.
+        // The upgrade first commits the mount's dirty data, which can take long. The lock is
+        // released so that the volume can be published to pods in the meantime.
         drop(guard);
         let control = self.control_socket(&staged);
         let outcome = self.runtime.block_on(control.upgrade(status.pid));
@@ -371,7 +378,8 @@ impl MountManager {
         ControlSocket::new(Some(&self.launch.run_dir), point.mount.device.1)
     }
 
-    /// Retries briefly, because no process listens just after mounting.
+    /// Asks the mount for its status. Retries briefly, because no process listens on the control
+    /// socket just after mounting.
     fn mount_status(&self, point: &MountPoint) -> anyhow::Result<MountStatus> {
         let control = self.control_socket(point);
         let status = control.wait_for_status(RESPONSE_TIMEOUT, |_| true);

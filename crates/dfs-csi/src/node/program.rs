@@ -18,8 +18,8 @@ use dfs_os::atomic_file;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use sha2::{Digest as _, Sha256};
 
-/// Name of the program in the root directory of a mount. A mount takeover starts the file that has
-/// the path of the running one, so it must be the same in all versions.
+/// Name of the program in the root directory of a mount. An upgrade of a running mount executes the
+/// path from which the mount was started, so the name must be the same in all versions.
 pub(super) const PROGRAM: &str = "mount.dfs";
 /// Directory of the shared libraries in the root directory of a mount.
 pub(super) const LIBRARIES: &str = "libraries";
@@ -34,7 +34,8 @@ pub(super) struct MountProgram {
 
 impl MountProgram {
     /// Copies `program` and its libraries to a subdirectory of `store`, unless they are there
-    /// already, and removes other versions. Mounts that run those have their own hard links.
+    /// already, and removes other versions. Mounts that still run another version keep it through
+    /// their own hard links.
     pub(super) fn install(program: &Path, store: &Path) -> anyhow::Result<Self> {
         let libraries = shared_libraries(program)?;
         let mut files = vec![(program, OsStr::new(PROGRAM))];
@@ -71,7 +72,8 @@ impl MountProgram {
             fs::create_dir_all(original.parent().unwrap_or(root))?;
             ignore_existing(symlink(Path::new("/").join(LIBRARIES).join(name), original))?;
         }
-        // A rollback or a crash restarts the previous program, which may need other libraries.
+        // A failed upgrade or a crash restarts the previous program, which may need libraries that
+        // this version lacks. Those libraries are kept.
         fs::create_dir_all(&libraries)?;
         for entry in fs::read_dir(&libraries)? {
             let entry = entry?;
@@ -85,7 +87,8 @@ impl MountProgram {
         atomic_file::remove_file(&next)?;
         fs::hard_link(self.directory.join(PROGRAM), &next)?;
         fs::rename(&next, program)?;
-        // rename(2) does nothing if both names are links to the same file.
+        // rename(2) does nothing if both names are links to the same file, so `next` may still
+        // exist.
         atomic_file::remove_file(&next)
     }
 

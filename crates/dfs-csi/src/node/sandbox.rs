@@ -141,7 +141,8 @@ impl MountSandbox {
         let path = self.root.join(name);
         let result = match File::open(&path) {
             Ok(file) => match file.try_lock_shared() {
-                // A concurrent fork may have duplicated the descriptor, so closing is not enough.
+                // A concurrent fork may have duplicated the descriptor, so closing it would not
+                // release the lock.
                 Ok(()) => file.unlock().map(|()| false),
                 Err(TryLockError::WouldBlock) => Ok(true),
                 Err(TryLockError::Error(error)) => Err(error),
@@ -217,7 +218,8 @@ impl MountSandbox {
         context.host.enter_namespaces()?;
         let cgroups = context.host.open_cgroups()?;
 
-        // `dfsctl clients` shows the mount point, so it identifies the volume.
+        // `dfsctl clients` shows the mount point, so the path contains the volume id for
+        // administrators to see.
         let mountpoint = Path::new("volumes").join(record.volume_id.to_string());
         let staging = mount_points::clone_mount(&record.staging_path)?;
         self.enter_root(&context.run_dir, &staging, &mountpoint)
@@ -234,7 +236,9 @@ impl MountSandbox {
             .env_clear()
             .env("LD_LIBRARY_PATH", Path::new("/").join(LIBRARIES))
             .process_group(0)
-            // The supervisor gets another standard input, so only the launcher holds this lock.
+            // The lock is passed as standard input. The supervisor, which `mount.dfs` starts in the
+            // background, gets another standard input, so the lock is released when the launching
+            // process exits.
             .stdin(launcher_lock.try_clone()?);
         let leave_pod = move || {
             for mut cgroup in &cgroups {

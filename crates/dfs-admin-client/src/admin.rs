@@ -23,7 +23,7 @@ use tonic::{Request, Streaming};
 /// An S3 access key, without its secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccessKey {
-    /// The credential with which gateways serve its requests.
+    /// The credential with which S3 gateways serve the requests that are signed with this key.
     pub credential: Credential,
     /// When it was created, in nanoseconds since the Unix epoch.
     pub created_ns: i64,
@@ -66,8 +66,8 @@ pub struct LocatedChunk {
 /// The administrative API of a cluster.
 ///
 /// Requests go to the leader and are retried until the client's deadline, unless a method says
-/// otherwise. None needs a session. [`AdminClient::send`] sends any unary request; the other methods add
-/// typed ids, pagination or streaming.
+/// otherwise. No request needs a session. [`AdminClient::send`] sends any unary request; the other
+/// methods add typed ids, pagination or streaming.
 #[derive(Clone)]
 pub struct AdminClient {
     client: Client,
@@ -82,7 +82,7 @@ impl AdminClient {
         }
     }
 
-    /// Returns the metadata of those of the chunks `ids` that exist.
+    /// Returns the metadata of the chunks `ids`, omitting chunks that do not exist.
     ///
     /// # Errors
     /// The deadline expired.
@@ -191,12 +191,14 @@ impl AdminClient {
         }
     }
 
-    /// Makes the directory `root` a subvolume, unless it is one. The conversion of a large tree
-    /// continues in the background, until [`v1::SubvolumeInfo::converting`] is false.
+    /// Makes the directory `root` a subvolume, unless it is one already. The existing inodes of a
+    /// large tree are assigned to the subvolume in the background. This *conversion* continues
+    /// until [`v1::SubvolumeInfo::converting`] is false.
     ///
     /// # Errors
-    /// `NotPermitted` at a limit or while a subvolume directly above or below is being converted,
-    /// `AlreadyExists` if the directory has an entry named `.snapshot`, or the deadline expired.
+    /// `NotPermitted` at a limit on subvolumes or while a subvolume directly above or below is
+    /// being converted, `AlreadyExists` if the directory has an entry named `.snapshot`, or the
+    /// deadline expired.
     pub async fn create_subvolume(&self, root: InodeId) -> Result<v1::SubvolumeInfo, Error> {
         let request = v1::CreateSubvolumeRequest { root: root.0 };
         required_subvolume(self.send(request).await?.subvolume)
@@ -220,7 +222,8 @@ impl AdminClient {
             .await
     }
 
-    /// Lists the sources of mirrors and backups, and the targets, sorted by id.
+    /// Lists the subvolumes that are the source of a mirror or a backup, or the target of a mirror,
+    /// sorted by id.
     ///
     /// # Errors
     /// The deadline expired.
@@ -232,8 +235,9 @@ impl AdminClient {
         self.list_matching(request).await
     }
 
-    /// Changes the mirror from or to a subvolume, or its backup to `repository` unless that is empty.
-    /// Returns whether a promotion continues.
+    /// Changes the backup of a subvolume to `repository` or, if `repository` is empty, the mirror
+    /// from or to the subvolume. Returns whether a promotion, which makes a mirror's target
+    /// writable, is still in progress.
     ///
     /// # Errors
     /// The change does not apply to the subvolume, or the deadline expired.
@@ -304,11 +308,12 @@ impl AdminClient {
         required_subvolume(self.send(request).await?.subvolume)
     }
 
-    /// Has the leader check a policy, and count what it would do to the existing files. Changes nothing.
+    /// Has the leader check a policy, and count what it would do to the existing files. Changes
+    /// nothing.
     ///
     /// # Errors
-    /// `NotPermitted` if a storage class cannot hold what the policy assigns to it, `NotFound`, or the
-    /// leader failed during the traversal.
+    /// `NotPermitted` if a storage class cannot hold what the policy assigns to it, `NotFound`, or
+    /// the leader failed during the traversal.
     pub async fn preview_policy(
         &self,
         request: v1::PreviewPolicyRequest,
@@ -426,8 +431,8 @@ impl AdminClient {
         self.stream_usage(request, on_progress).await
     }
 
-    /// Like [`Self::disk_usage`], but always traverses the tree, so that the removed trees of a
-    /// subvolume do not count.
+    /// Like [`Self::disk_usage`], but always traverses the tree. Unlike the usage that is recorded
+    /// for a subvolume, the result does not include removed trees that are still in the trash.
     ///
     /// # Errors
     /// As [`Self::disk_usage`].
@@ -512,9 +517,9 @@ impl AdminClient {
         }
     }
 
-    /// Streams a metadata backup, passing its bytes to `sink` in order. The cluster keeps the chunks
-    /// that the backup references for `hold_s` seconds. Send a [`v1::FinishBackupRequest`] once the
-    /// backup is stored.
+    /// Streams a metadata backup, passing its bytes to `sink` in order. The cluster keeps the
+    /// chunks that the backup references for `hold_s` seconds. Send a [`v1::FinishBackupRequest`]
+    /// once the backup is stored.
     ///
     /// # Errors
     /// There is no leader, the stream ended early, or `sink` failed. The bytes received so far are
@@ -532,11 +537,13 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Records a join token that grants `role` and `scope` for `ttl`, rounded down to seconds. Only
-    /// the hash of `secret` is sent.
+    /// Records a join token, which a host can exchange for a credential with `role` and the access
+    /// restrictions `scope`. The token is valid for `ttl`, rounded down to seconds. Only the hash
+    /// of `secret` is sent.
     ///
     /// # Errors
-    /// `InvalidArgument` if a role other than client is restricted, or the deadline expired.
+    /// `InvalidArgument` if `scope` has restrictions and `role` is not the client role, or the
+    /// deadline expired.
     pub async fn create_token(
         &self,
         secret: &TokenSecret,
@@ -595,8 +602,8 @@ impl AdminClient {
         Ok((key.secret_access_key(), credentials))
     }
 
-    /// Returns a certificate (DER) for an HTTPS server with `key` and `names`, and its lifetime. Needs
-    /// the role s3 or admin.
+    /// Returns a certificate (DER) for an HTTPS server with `key` and `names`, and its lifetime.
+    /// Needs the role s3 or admin.
     ///
     /// # Errors
     /// `InvalidArgument` for an invalid name, or the deadline expired.

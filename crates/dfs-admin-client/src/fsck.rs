@@ -1,16 +1,16 @@
 //! Consistency check of the replicas on storage nodes against the metadata.
 //!
 //! [`Fsck`] queries every node for every chunk of the given files, including nodes that should not
-//! have a replica. It works on a bounded window of chunks, so memory does not grow with the tree,
-//! and skips a node that is unresponsive for a few seconds, so it never hangs.
+//! have a replica. It checks a bounded batch (a *window*) of chunks at a time, so memory does not
+//! grow with the tree. It skips a node that is unresponsive for a few seconds, so it never hangs.
 //!
 //! Files, replicas and nodes change during a check, which may take days. Every discrepancy is
 //! therefore rechecked against fresh metadata, and skipped nodes are retried after a few minutes.
 //! Confirmed discrepancies are reported to the leader, which schedules repair. A chunk that is
 //! deleted during the check, for example by an overwrite or by compaction, is not a discrepancy.
 //!
-//! The health of an erasure-coded chunk depends on all members of its stripe, so those are checked
-//! with it.
+//! An erasure-coded chunk belongs to a *stripe* of data and parity chunks, called its *members*.
+//! The health of the chunk depends on all members, so they are checked together with it.
 
 mod layout_pager;
 
@@ -65,7 +65,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent layout requests.
 const LAYOUTS_PARALLEL: usize = 16;
-/// Grace period for the last replica ack of a newly written chunk to reach the metadata.
+/// Time to wait for the last replica of a newly written chunk to be recorded in the metadata. The
+/// write is acknowledged before all replicas are durable.
 const REPLICA_ACK_GRACE: Duration = Duration::from_millis(500);
 
 /// A storage node being checked.
@@ -323,13 +324,14 @@ pub struct ChunkFinding {
 /// The stripe of a chunk with a problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StripeFinding {
-    /// Its scheme.
+    /// The erasure-coding scheme of the stripe.
     pub scheme: ErasureScheme,
-    /// Its number of members.
+    /// The number of data and parity chunks in the stripe, which are its members.
     pub members: usize,
     /// Number of members with a good replica.
     pub good_members: usize,
-    /// Whether the chunk is not part of the file, but only protects the part at this offset.
+    /// Whether the chunk is not part of the file, but another member of the stripe that protects
+    /// the file's data at the finding's offset.
     pub is_other_member: bool,
 }
 
@@ -382,7 +384,8 @@ struct FileChunk {
     offset: u64,
     chunk: ChunkRef,
     stripe: Option<Arc<Stripe>>,
-    /// [`MemberNeed::Decoding`] for another member of the stripe of the file's chunk at `offset`.
+    /// [`MemberNeed::Content`] for a chunk of the file. [`MemberNeed::Decoding`] for another member
+    /// of the stripe that contains the file's chunk at `offset`.
     need: MemberNeed,
 }
 
@@ -555,7 +558,8 @@ impl Fsck {
         let mut window: Vec<FileChunk> = Vec::new();
         let mut file = 0;
         for group in files.chunks(LAYOUTS_PARALLEL) {
-            // No request may be in flight during `check_window`, which can outlast its deadline.
+            // The requests of a group are completed before any window is checked. `check_window`
+            // can take so long that a request left in flight would miss its deadline.
             let first_pages = future::join_all(group.iter().map(async |target| {
                 let mut pager = LayoutPager::new(&self.dfs, target.ino);
                 let page = next_page(&mut pager).await;
@@ -597,7 +601,7 @@ impl Fsck {
         if window.is_empty() {
             return Ok(());
         }
-        // Counted first, because the chunks that are deleted meanwhile leave the window.
+        // The chunks are counted before `refresh_chunks` removes the deleted ones from the window.
         let mut stats = FsckStats {
             chunks: window.len() as u64,
             bytes: window
@@ -607,7 +611,9 @@ impl Fsck {
             ..FsckStats::default()
         };
         let mut list = self.list();
-        // A layout does not show stripes, but an encoded chunk usually has a single replica.
+        // A layout does not say whether a chunk is erasure-coded, so the stripes must be fetched
+        // separately. Too few replicas suggest that the cluster has stripes by now, because an
+        // erasure-coded chunk usually has a single replica.
         let has_few_replicas = |file_chunk: &FileChunk| {
             file_chunk.chunk.replicas.len() < self.replication(file_chunk.subvolume)
         };
@@ -649,7 +655,8 @@ impl Fsck {
             self.query_nodes(&*self.refresh_nodes().await?, &refreshed_chunks)
                 .await
         };
-        // A replica is missing only if it was recorded both before and after its node responded.
+        // A replica counts as missing only if the metadata listed it both before and after its node
+        // responded. Otherwise a replica that was moved in between would be reported as missing.
         let refreshed_chunks = self.retain_recorded(refreshed_chunks).await?;
         let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()
@@ -712,8 +719,8 @@ impl Fsck {
         Ok(file_chunks)
     }
 
-    /// Omits the chunks that have been deleted, or whose replicas or stripe have changed, since `file_chunks`
-    /// was fetched.
+    /// Omits the chunks that have been deleted, have changed their stripe, or have had a replica
+    /// moved (one lost and another gained) since `file_chunks` was fetched.
     async fn retain_recorded(
         &self,
         mut file_chunks: Vec<FileChunk>,
@@ -865,9 +872,10 @@ impl Fsck {
         evaluate(file_chunk, results, replication, self.verify)
     }
 
-    /// Returns whether replica acks may still be in flight: a commit needs only a write quorum, and
-    /// the remaining replicas are recorded shortly after. Always false once the cluster is known to
-    /// be degraded, where waiting would only cost time.
+    /// Returns whether the chunk may look under-replicated only because it was just written. A
+    /// write needs only a quorum of replicas, and the remaining replicas are acknowledged to the
+    /// leader shortly after. Always false once the cluster is known to be degraded, where waiting
+    /// would only cost time.
     fn may_await_replica_ack(&self, file_chunk: &FileChunk, finding: &ChunkFinding) -> bool {
         !self.is_degraded.load(Ordering::Relaxed)
             && finding.health == ChunkHealth::UnderReplicated
@@ -895,7 +903,7 @@ impl Fsck {
                     node_id: node.0,
                     reason: reason.to_owned(),
                     missing,
-                    // The admin role needs none.
+                    // The admin role needs no capability (access token) for the chunk.
                     capability: Bytes::new(),
                 };
                 self.admin.send(request).await?;
@@ -905,7 +913,7 @@ impl Fsck {
     }
 }
 
-/// Adds the members that the stripes of `window` have besides its chunks, each once.
+/// Adds to `window` the other members of the stripes that its chunks belong to, each once.
 fn add_other_members(window: &mut Vec<FileChunk>) {
     let mut listed: BTreeSet<ChunkId> = window.iter().map(|found| found.chunk.id).collect();
     let mut others = Vec::new();
@@ -965,7 +973,8 @@ fn evaluate(
         .collect();
     let mut unrecorded = present;
     unrecorded.retain(|node| !chunk.replicas.contains(node));
-    // The good replicas of a chunk, and its recorded ones on the unresponsive nodes that `may_count`.
+    // Returns the nodes with a good replica of a chunk, plus the unresponsive nodes that have a
+    // recorded replica and for which `may_count` is true.
     let holders = |chunk: &ChunkRef, may_count: &dyn Fn(&NodeId) -> bool| -> Replicas {
         let present = results.present.get(&chunk.id).into_iter().flatten();
         let good = present.filter(|node| verified || chunk.replicas.contains(node));
@@ -994,7 +1003,8 @@ fn evaluate(
         unrecorded.is_empty() && at_best.level() == RedundancyLevel::Lost
     };
     let health = match redundancy(&|_| false).level() {
-        // What this member means for the file shows in the health of the file's own chunk.
+        // The effect of another stripe member on the file is already included in the health of the
+        // file's own chunk.
         _ if file_chunk.need == MemberNeed::Decoding => ChunkHealth::Full,
         RedundancyLevel::Lost if is_gone() => ChunkHealth::Lost,
         RedundancyLevel::Lost => ChunkHealth::Unknown,
@@ -1030,7 +1040,8 @@ fn evaluate(
 
 impl ChunkFinding {
     fn is_healthy(&self) -> bool {
-        // The replicas that a new stripe has replaced are unrecorded until they are deleted.
+        // After a chunk is erasure-coded, its former replicas stay on their nodes, unrecorded,
+        // until they are deleted. That is not a problem.
         self.health == ChunkHealth::Full
             && !self.is_fault()
             && (self.unrecorded.is_empty() || self.stripe.is_some())

@@ -1,5 +1,5 @@
-//! The certificate of an HTTPS server, such as the S3 gateway or the web console. It is renewed while
-//! the server runs.
+//! The certificate of an HTTPS server, such as the S3 gateway or the web console. It is renewed
+//! while the server runs.
 
 use std::{
     convert::Infallible,
@@ -28,7 +28,8 @@ use crate::AdminClient;
 
 /// Interval at which the operator's files are read, and at which a failed renewal is repeated.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which the server checks whether the authority that signs its certificate has been retired.
+/// Interval at which the server checks whether the authority that signs its certificate has been
+/// retired.
 const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The server has no usable certificate.
@@ -71,8 +72,8 @@ pub enum CertificateSource {
 }
 
 impl CertificateSource {
-    /// Selects the source from the options `--tls-cert`, `--tls-key` and `--tls-name`. Returns `None`
-    /// for plain HTTP.
+    /// Selects the source from the options `--tls-cert`, `--tls-key` and `--tls-name`. Returns
+    /// `None` for plain HTTP.
     #[must_use]
     pub fn from_options(
         chain: Option<&Path>,
@@ -129,7 +130,8 @@ async fn parse_file<T>(
         })
 }
 
-/// Unlike the cluster's own connections, these serve clients of any kind, so all algorithms are offered.
+/// Returns a provider with all of its algorithms enabled. Unlike the cluster's internal
+/// connections, an HTTPS server must accept clients of any kind.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange, but the alternative is a large C library"
@@ -179,7 +181,9 @@ impl HostCertificate {
     /// in use.
     pub async fn keep_fresh(&self, client: &Client) -> Infallible {
         let mut pause = self.renewal_interval;
-        // The oldest authority signs, so that clients can get the new one before the certificate changes.
+        // While the cluster replaces its certificate authority, the oldest authority signs host
+        // certificates, so that clients have time to trust the new authority. When the oldest
+        // authority is retired, the certificate must be renewed at once.
         let oldest_authority = || {
             client
                 .options()

@@ -2,11 +2,11 @@
 //!
 //! [`restore_snapshot`] walks the snapshot and the live tree side by side, twice. The first pass
 //! removes every entry that differs, and the second creates the missing ones. Usage therefore never
-//! exceeds that of the live tree or of the snapshot, and no file is modified, so a restore also works
-//! near a quota and under the write-once policy.
+//! exceeds that of the live tree or of the snapshot, and no file is modified, so a restore also
+//! works near a quota and under the write-once policy.
 //!
-//! Every step depends only on the two trees, so an interrupted restore is completed by repeating it.
-//! Memory use is one page per directory level, plus two inode numbers per hard-linked file.
+//! Every step depends only on the two trees, so an interrupted restore is completed by repeating
+//! it. Memory use is one page per directory level, plus two inode numbers per hard-linked file.
 
 mod attributes;
 
@@ -65,8 +65,9 @@ impl fmt::Display for RestoreStats {
 /// The restore is not atomic. Take a snapshot first to be able to undo it.
 ///
 /// # Errors
-/// An operation fails, for example because another client modifies the tree or deletes the snapshot.
-/// The error names the path. Earlier changes remain, and calling the function again continues.
+/// An operation fails, for example because another client modifies the tree or deletes the
+/// snapshot. The error names the path. Earlier changes remain, and calling the function again
+/// continues.
 pub async fn restore_snapshot(
     client: &Client,
     mut root: RestoreEntry,
@@ -89,7 +90,8 @@ pub async fn restore_snapshot(
 }
 
 impl RestoreEntry {
-    /// Whether the live inode can stay, because at most its attributes and entries differ.
+    /// Whether the live inode can stay, because it differs from the snapshot at most in its
+    /// attributes and, for a directory, its entries.
     fn is_reusable(&self) -> bool {
         let (Some(source), Some(live)) = (&self.source, &self.live) else {
             return false;
@@ -219,7 +221,8 @@ impl<P: FnMut(RestoreStats)> SnapshotRestore<'_, P> {
         Ok(directory.map(|live| DirectoryPair { entry, live }))
     }
 
-    /// Removes the entry unless it is reusable. A directory is returned instead.
+    /// Removes the entry unless it is reusable. A directory is not removed here, but returned so
+    /// that the walk descends into it.
     async fn remove(&self, entry: &RestoreEntry) -> Result<Option<InodeId>, Error> {
         let Some(live) = &entry.live else {
             return Ok(None);
@@ -266,7 +269,8 @@ impl<P: FnMut(RestoreStats)> SnapshotRestore<'_, P> {
         let linked = hard_links.as_ref().and_then(|links| links.get(&source.ino));
         let is_linked = match linked {
             Some(ino) => match self.client.link(*ino, entry.parent, &entry.name).await {
-                // A subvolume has come between the names since the snapshot.
+                // Since the snapshot, the two names have come to lie in different subvolumes, which
+                // hard links cannot span. This name gets a clone instead.
                 Err(error) if error.code() == ErrorCode::CrossDevice => false,
                 result => result.map(|_| true)?,
             },

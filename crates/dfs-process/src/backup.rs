@@ -24,7 +24,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub struct MetadataBackupHeader {
     /// Id of the cluster, in hexadecimal.
     pub cluster_id: String,
-    /// Epoch of the metadata; incremented when the cluster is restored or rescued.
+    /// The cluster epoch, a fencing number that is incremented when the metadata is restored from a
+    /// backup or rescued from a surviving node.
     pub epoch: u64,
     /// Time of the backup, nanoseconds since the Unix epoch.
     pub created_ns: i64,

@@ -41,8 +41,8 @@ use dfs_rpc::{
 /// Content type of the OpenMetrics text format.
 const TEXT_FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Interval between attempts to bind the address. During a mount takeover, the previous process
-/// holds it until it exits.
+/// Interval between attempts to bind the address. When a new process takes over a mount, the
+/// previous process holds the address until it exits.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of failed attempts after which an error is logged, because a previous process would have
 /// exited by then.

@@ -156,7 +156,8 @@ pub fn read_other_namespaces() -> impl Iterator<Item = Vec<Mount>> {
 }
 
 /// Whether other mounts depend on directories of the dfs mount that has `device` and is mounted at
-/// `path` on the host: submounts, or overlays with a layer in it.
+/// `path` on the host. These are mounts on its subdirectories, and overlay file systems with a
+/// layer in it.
 #[must_use]
 pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool {
     let dfs_mounts: HashMap<u32, &Mount> = mounts
@@ -176,7 +177,8 @@ pub fn has_submounts(mounts: &[Mount], device: (u32, u32), path: &Path) -> bool 
             continue;
         }
         for layer in mount.options.split([',', '=', ':']).map(Path::new) {
-            // A container's table may lack the mount that its overlay was created from.
+            // A container's mount table may not list the dfs mount that its overlay was created
+            // from, so the layer is also compared with the host's `path`.
             if layer.starts_with(path) {
                 return true;
             }

@@ -44,8 +44,9 @@ pub fn keep_until_exit(runtime: Runtime) -> &'static Runtime {
 /// Returns the default number of worker threads of a process that transfers file data: half of the
 /// available cores, and at most 16.
 ///
-/// A worker transfers about 2 GB/s. The threads that do its disk I/O, checksums or FUSE requests
-/// take as much CPU time again, and so occupy the other cores. Surplus workers only add wake-ups.
+/// One worker transfers about 2 GB/s. The separate threads for its disk I/O, checksums or FUSE
+/// requests need about as much CPU time as the worker, and so occupy the other half of the cores.
+/// More workers would only add wake-ups.
 #[must_use]
 pub fn data_path_threads() -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

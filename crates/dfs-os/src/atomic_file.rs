@@ -152,8 +152,8 @@ pub fn statvfs(path: &Path) -> io::Result<libc::statvfs> {
 pub fn create_dir_all(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return match sync_parent(dir) {
-            // This process cannot have created anything in a parent that it cannot open or modify,
-            // and some file systems cannot sync directories.
+            // These errors are ignored: a process of this user cannot have created `dir` in a
+            // parent that it cannot open or modify, and some file systems cannot sync directories.
             Err(e)
                 if matches!(
                     e.kind(),

@@ -8,6 +8,9 @@
 //!
 //! A failpoint that is not armed costs one relaxed load. docs/crash-points.md describes the
 //! recovery from each failpoint and names its test.
+//!
+//! Each variant's comment names the process, and the state in which a crash at that point leaves
+//! it. docs/glossary.md defines the terms.
 
 use std::{
     env,
@@ -43,7 +46,8 @@ pub enum Failpoint {
     SegmentCopied,
     /// Storage: a segment has no live record, but its file still exists.
     SegmentEmptied,
-    /// Storage: segments are sealed or records are marked as deleted, but the index file lacks that.
+    /// Storage: segments are sealed or records are marked as deleted, but the segment index does
+    /// not show these changes.
     SegmentIndexOutdated,
     /// Storage: a corrupt record is linked into quarantine, but not marked as deleted.
     RecordQuarantined,
@@ -126,19 +130,22 @@ pub enum Failpoint {
     TrashDropped,
     /// Metadata leader: garbage was released, but no node has a delete command.
     GarbageReleased,
-    /// Metadata leader: a step of a subvolume's conversion is committed, but the next is not proposed.
+    /// Metadata leader: a step of a subvolume's conversion is committed, but the next is not
+    /// proposed.
     ConversionAdvanced,
     /// Metadata leader: part of a deleted snapshot is reclaimed, but the next step is not proposed.
     ReclaimAdvanced,
-    /// Metadata leader: a scheduled snapshot was taken or deleted, but the next change of the schedule
-    /// is not proposed.
+    /// Metadata leader: a scheduled snapshot was taken or deleted, but the next change of the
+    /// schedule is not proposed.
     ScheduleAdvanced,
-    /// Metadata leader: a step of a mirror's rewind, publication or promotion is committed, but the
-    /// next is not proposed.
+    /// Metadata leader: one step of a mirror target's background work is committed, but the next is
+    /// not proposed. The work is to rewind to an earlier snapshot, to publish a received snapshot,
+    /// or to become writable.
     MirrorAdvanced,
     /// Mirror worker: the next snapshot is taken, but the target does not know of it.
     MirrorSnapshotTaken,
-    /// Mirror worker: the chunks of a page are stored, but the page is not sent.
+    /// Mirror worker: the chunks of a page of the snapshot stream are stored on the target, but the
+    /// page is not sent.
     MirrorPageStored,
     /// Mirror worker: a page is applied, but the next is not sent.
     MirrorPageApplied,
@@ -146,11 +153,13 @@ pub enum Failpoint {
     MirrorPublished,
     /// Backup: the packs of a checkpoint are stored, but the index does not refer to them.
     BackupPacksStored,
-    /// Backup: the index has a checkpoint, but the next page is not written, or the run has not ended.
+    /// Backup: the repository's index records a checkpoint, but the next page of the snapshot
+    /// stream is not written, or the backup's run is still registered.
     BackupCheckpointed,
     /// Prune: the index has changed or packs were rewritten, but the unused packs are not deleted.
     PruneAdvanced,
-    /// Restore of a part of a backup: it is complete in its temporary directory, but has not been moved.
+    /// Restore of a part of a backup: it is complete in its temporary directory, but has not been
+    /// moved.
     RestoreStaged,
     /// Local restore: its files are durable, but its progress file is not updated or removed.
     LocalRestoreSynced,
@@ -228,7 +237,8 @@ pub enum Failpoint {
     CreateAcknowledged,
     /// Client: all chunks of a file are stored, but the file is not committed.
     CommitChunksStored,
-    /// Client: data is committed to a staging inode, but not to the file that it is meant for.
+    /// Client: data is committed to an unnamed staging inode, but not yet to the file that it is
+    /// meant for.
     CommitStaged,
     /// Client: a file is committed, but the writer has not received the result.
     CommitAcknowledged,
@@ -237,7 +247,8 @@ pub enum Failpoint {
     /// Mount: an open file is checkpointed for mount takeover, but the kernel has not received its
     /// handle.
     HandleRecorded,
-    /// Client: blocks are written to a file of the disk cache, but their tags are not.
+    /// Client: blocks are written to a file of the disk cache, but the tags that validate them are
+    /// not.
     CacheDataWritten,
     /// `dfsctl upload`: a chunk is stored, but not recorded in the manifest.
     UploadStored,
@@ -267,8 +278,9 @@ pub enum Failpoint {
     CsiVolumeReady,
     /// CSI controller: a volume is marked as deleted, but its tokens and credentials are valid.
     CsiVolumeRetired,
-    /// CSI controller: the tokens of a volume are revoked, but the credentials of a deleted volume
-    /// are not, or the successors of replaced tokens are not recorded.
+    /// CSI controller: the join tokens of a volume are revoked. If the volume is being deleted, its
+    /// credentials are not revoked yet. If the tokens are being replaced, the new ones are not
+    /// recorded yet.
     CsiTokensRevoked,
     /// CSI controller: a deleted volume is no longer a subvolume, but its directory exists.
     CsiSubvolumeRemoved,

@@ -9,7 +9,8 @@ pub mod page_cache;
 pub mod record_file;
 pub mod rlimit;
 
-/// Held by a test that starts a process, and by one that expects a file lock to end. Between fork and exec,
-/// a child shares all descriptors of the test process, and with them their locks.
+/// Serializes the tests that start a process with the tests that expect a file lock to be released.
+/// Between fork and exec, a child shares all descriptors of the test process, and so keeps their
+/// locks alive.
 #[cfg(test)]
 static CHILD_PROCESS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());

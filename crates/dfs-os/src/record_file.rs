@@ -1,4 +1,6 @@
-//! A file of fixed-size records in which a process checkpoints state for its successor.
+//! A file of fixed-size records in which a process saves state for its *successor*: the process
+//! that takes over from it after a crash or an upgrade. A mount saves its open files and locks
+//! here.
 //!
 //! The file is in memory (memfd_create(2)) and a supervisor holds its descriptor, so it survives a
 //! process crash but not a reboot. Each record has [`RECORD_BYTES`] bytes and is written by a
@@ -23,8 +25,9 @@ use parking_lot::{Mutex, MutexGuard};
 /// Size of a record in bytes.
 pub const RECORD_BYTES: usize = 64;
 
-/// Record types from this one on are for later releases, whose successor must understand them. A
-/// successor may drop an unknown record of a lower type.
+/// The first *required* record type. Types from this one on are reserved for later releases, and a
+/// process that finds such a record refuses to take over. A successor may drop an unknown record of
+/// a lower type.
 const REQUIRED_TYPE_MIN: u8 = 128;
 
 /// A record. Its first byte is the record type and must not be zero.
@@ -175,8 +178,8 @@ impl Drop for RecordGuard {
         if self.records.is_inherited.load(Ordering::Acquire) {
             return;
         }
-        // This can only fail past the end of a file that could not be extended, where there is
-        // nothing to clear.
+        // This write can fail only if the slot is past the end of a file that could not be
+        // extended, and then there is nothing to clear.
         let _ = self
             .records
             .file

@@ -4,8 +4,8 @@ use std::{fs::File, path::Path, sync::Arc};
 
 use crate::{Access, DatabaseError, PageFile, allow_blocking, page_file::RedbBackend};
 
-/// The redb database, which fails all read transactions when it is dropped. Their owners therefore
-/// share its ownership.
+/// An open redb database. Dropping it makes all of its read transactions fail, so whoever keeps a
+/// read transaction must also share ownership of the database.
 #[derive(Debug)]
 pub struct OpenDatabase {
     /// `None` only during the drop.
@@ -44,7 +44,7 @@ impl OpenDatabase {
         Self::new(PageFile::open(path, Box::new(file), access)?, cache_bytes)
     }
 
-    /// Opens the database in `pages`, or creates one if there are none.
+    /// Opens the database in `pages`, or creates a database if the file is empty.
     ///
     /// # Errors
     /// The pages are corrupt or from another version, or the disk fails.
@@ -60,7 +60,8 @@ impl OpenDatabase {
         })
     }
 
-    /// Returns the database, for reading. Its errors belong in [`PageFile::error`].
+    /// Returns the database, for reading. Pass its errors to [`PageFile::error`], which records and
+    /// converts them.
     #[must_use]
     pub fn redb(&self) -> &redb::Database {
         self.redb.as_ref().expect("the database is open")
@@ -77,12 +78,14 @@ impl OpenDatabase {
     ///
     /// # Errors
     /// [`DatabaseError::DiskFull`] if the previous commit is still not durable; nothing has changed
-    /// then. Errors of redb and of the disk are latched.
+    /// then. Errors of redb and of the disk are *latched*: the first one is recorded, and makes the
+    /// store unusable.
     pub fn commit(
         &self,
         write: impl FnOnce(&redb::WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), DatabaseError> {
-        // Limits the deferred writes to those of one transaction.
+        // Writes that a full disk has refused wait in memory. Flushing them first limits that
+        // memory to the writes of one transaction.
         self.pages.flush_deferred()?;
         write_transaction(self.redb(), write).map_err(|error| self.pages.error(error))
     }
@@ -90,8 +93,8 @@ impl OpenDatabase {
 
 impl Drop for OpenDatabase {
     fn drop(&mut self) {
-        // redb commits when it is dropped. That must not touch the file, which may have been
-        // opened again.
+        // redb commits when it is dropped. That commit must not touch the file, which another
+        // `OpenDatabase` may have opened by now.
         self.pages.close();
         // The last owner can be dropped on a runtime thread, and freeing the cache takes a while.
         allow_blocking(|| self.redb = None);

@@ -7,6 +7,9 @@
 //!   StoreFile         the file
 //! ```
 //!
+//! A *store* is one such database. Its first I/O error or corruption is *latched*: the fault is
+//! recorded, and no later write reaches the file.
+//!
 //! Every commit records redb's allocator state (quick repair), so opening the file takes constant
 //! time after a crash. A store is never shut down cleanly: every start takes the recovery path.
 

@@ -1,4 +1,5 @@
-//! The storage backend of redb: page checksums, deferred writes and the latched fault.
+//! The storage backend of redb. It adds page checksums, defers writes while the disk is full, and
+//! *latches* the first fault: the fault is recorded, and no later write reaches the file.
 //!
 //! ```text
 //! superblock │ checksums │ pages 1 to 1024 │ checksums │ pages 1025 to 2048 │ ...
@@ -11,8 +12,8 @@
 //!
 //! A page and its checksum are separate writes, so a power failure can leave them inconsistent.
 //! That is harmless: redb writes only pages that the last durable commit does not reference, and it
-//! syncs them before the header that does (two-phase commit). It never reads a page that it has
-//! not written, so a hole counts as corruption instead of reading as zeros.
+//! syncs them before it writes the header that references them (two-phase commit). redb never reads
+//! a page that it has not written, so a hole counts as corruption instead of reading as zeros.
 //!
 //! Page 0 is redb's header, which is overwritten in place. It is embedded in the superblock,
 //! which has its own checksum and fits in one sector, the unit that a disk writes atomically.
@@ -212,8 +213,9 @@ impl PageFile {
             });
         }
         let pages = Self::new(path, file, access, superblock, file_bytes);
-        // A killed process may have left its last commit in the page cache. It must be durable
-        // before the log is purged, and before the pages of its predecessor are reused.
+        // A killed process may have left its last commit only in the kernel's page cache. That
+        // commit must be durable before the caller deletes the Raft log entries that it covers, and
+        // before redb reuses the pages of the previous commit.
         pages.sync().map_err(|fault| fault_error(path, fault))?;
         Ok(pages)
     }
@@ -293,8 +295,8 @@ impl PageFile {
         self.fault.subscribe()
     }
 
-    /// Records `fault` unless there is an earlier one, and returns the earliest. After a failure,
-    /// redb reports only that there was one.
+    /// Records `fault` unless there is an earlier one, and returns the earliest. The first fault is
+    /// kept because, after a failure, redb's errors say only that an earlier operation has failed.
     pub fn latch(&self, mut fault: StoreFault) -> StoreFault {
         self.fault.send_if_modified(|first| {
             let is_first = first.is_none();
@@ -388,7 +390,8 @@ impl PageFile {
         if file_bytes >= writer.file_bytes {
             return self.write_superblock(writer);
         }
-        // The shorter length is recorded first, or a crash would look like an external truncation.
+        // The shorter length is made durable in the superblock first. Otherwise, after a crash, the
+        // file would be shorter than `durable_bytes`, and would be rejected as truncated.
         writer.file_bytes = file_bytes;
         writer.superblock.durable_bytes = writer.superblock.durable_bytes.min(file_bytes);
         self.write_superblock(writer)?;
@@ -508,7 +511,8 @@ impl redb::StorageBackend for RedbBackend {
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let pages = self.pages()?;
-        // A reader on a runtime thread may evict a dirty page to make room in the cache.
+        // This can run on a runtime thread, because even a read may evict a dirty page to make room
+        // in redb's cache.
         allow_blocking(|| pages.write(offset, data)).map_err(backend_error)
     }
 }
@@ -547,7 +551,7 @@ fn first_page(offset: u64, length: usize) -> u64 {
     offset / PAGE_BYTES as u64
 }
 
-/// The position in the file of the checksums of the group that contains `page`, which is not 0.
+/// The position in the file of the checksum page that covers `page`, which must not be 0.
 fn group_offset(page: u64) -> u64 {
     (1 + (page - 1) / GROUP_PAGES * (1 + GROUP_PAGES)) * PAGE_BYTES as u64
 }

@@ -18,20 +18,21 @@ pub const STATUS_REQUEST: &str = "status";
 /// Fails all in-flight operations with EIO.
 pub const ABORT_REQUEST: &str = "abort";
 
-/// Requests a mount takeover by a new process that runs the currently installed binary.
+/// Requests a mount takeover: a new process, which runs the currently installed binary, continues
+/// to serve the mount without unmounting it.
 pub const UPGRADE_REQUEST: &str = "upgrade";
 
-/// Starts loading files into the disk cache. The mount responds with [`WarmupResponse`] lines. After
-/// each one whose state is [`WarmupState::Ready`], the client may send a line with a JSON array of at
-/// most [`WARMUP_BATCH_MAX`] inode numbers. Closing the connection cancels the warmup.
+/// Starts loading files into the disk cache. The mount responds with [`WarmupResponse`] lines.
+/// After each one whose state is [`WarmupState::Ready`], the client may send a line with a JSON
+/// array of at most [`WARMUP_BATCH_MAX`] inode numbers. Closing the connection cancels the warmup.
 pub const WARMUP_REQUEST: &str = "warmup";
 /// Maximum number of files in one line of a warmup.
 pub const WARMUP_BATCH_MAX: usize = 1024;
 
 /// Starts a trace of the mount's operations. The mount responds with [`TraceMessage::Ready`] or
 /// [`TraceMessage::Refused`]. The client then sends a [`TraceFilter`] line, and receives
-/// [`TraceMessage`] lines. It ends the trace by shutting down its sending side, and can then read the
-/// operations that are still queued.
+/// [`TraceMessage`] lines. It ends the trace by shutting down its sending side, and can then read
+/// the operations that are still queued.
 pub const TRACE_REQUEST: &str = "trace";
 
 /// Lists all dfs mounts in mount order, including those hidden by a later mount.
@@ -64,13 +65,14 @@ fn visible_device(mounts: &[Mount], mountpoint: &Path) -> Option<u32> {
 /// The run directory of root.
 const ROOT_RUN_DIR: &str = "/run/dfs";
 
-/// The start of the names of run directories in the temporary directory. For release 0.3.0 and earlier
-/// it is the whole name.
+/// The start of the names of run directories in the temporary directory. For release 0.3.0 and
+/// earlier it is the whole name.
 const TEMPORARY_RUN_DIR_PREFIX: &str = "dfs-run";
 
 /// Returns the default directory for the control sockets of the user `uid`, who runs this process:
-/// `/run/dfs` for root, and for others a directory in `XDG_RUNTIME_DIR` or else in the temporary
-/// directory. The name of the last contains `uid`, because a mount refuses the directory of another user.
+/// `/run/dfs` for root, and for other users a directory in `XDG_RUNTIME_DIR` or else in the
+/// temporary directory. The temporary directory is shared, and a mount refuses a run directory that
+/// another user owns, so the name there contains `uid`.
 #[must_use]
 pub fn run_dir(uid: u32) -> PathBuf {
     if uid == 0 {
@@ -163,8 +165,9 @@ pub struct MountStatus {
     pub rejected: u64,
     /// Number of operations that failed unexpectedly.
     pub failed: u64,
-    /// Why the mount has dropped changes that it had logged under `write_behind`, until its root is
-    /// synced.
+    /// With `write_behind`, a mount reports success for changes before it has sent them to the
+    /// leader. If it has had to drop such changes, this is the reason. Syncing the mount's root
+    /// directory clears it.
     pub write_behind_error: Option<String>,
     /// The last failed operation.
     pub last_error: Option<LastError>,
@@ -180,15 +183,16 @@ pub struct MountStatus {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CacheMode {
-    /// Under leases, which the leader recalls before a change.
+    /// Under cache leases, which the leader recalls before a change. The leases are valid only
+    /// during the mount's *lease term*, a short period that the mount keeps renewing.
     Leased,
-    /// The mount is not in use, and has let its term end until the next operation.
+    /// The mount is not in use, and has stopped renewing its lease term until the next operation.
     Idle,
     /// For the attribute timeout, or not at all: the mount uses follower reads, or caching is off.
     Brief,
-    /// Not at all, because the leader has not renewed the term.
+    /// Not at all, because the leader has not renewed the lease term.
     Lost {
-        /// Time without a term, in milliseconds.
+        /// Time without a valid lease term, in milliseconds.
         since_ms: u64,
     },
 }
@@ -258,7 +262,7 @@ pub enum WarmupState {
         ino: Option<u64>,
         /// The cause.
         error: String,
-        /// The next step, if there is one.
+        /// What the user can do about the failure, if anything.
         hint: Option<String>,
     },
 }
@@ -305,8 +309,8 @@ pub struct TracedOperation {
     pub start_ns: i64,
     /// Time until the mount had the result, in microseconds.
     pub duration_us: u64,
-    /// Id of the calling process; 0 if the kernel made the request itself or the mount cannot see the
-    /// process.
+    /// Id of the calling process; 0 if the kernel made the request itself or the mount cannot see
+    /// the process.
     pub pid: u32,
     /// Name of the calling process, if known.
     pub process: Option<String>,

@@ -15,7 +15,7 @@ const SERVER_CREDENTIALS_DIR: &str = "/var/lib/dfs";
 
 /// The smallest memory budget. Pipelining needs room for four chunks of the default size.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
-/// The default memory budget of a machine with 1 to 32 GiB.
+/// The default memory budget of a machine with 1 to 32 GiB of memory.
 const MEMORY_BYTES_USUAL: u64 = 256 << 20;
 /// The largest default memory budget. It is enough for 400 Gbit/s at a latency of 50 ms.
 const MEMORY_BYTES_DEFAULT_MAX: u64 = 4 << 30;
@@ -131,7 +131,8 @@ impl ClientArgs {
     }
 }
 
-/// Returns the credentials of this machine's servers that the caller can read, ordered by file name. Blocks.
+/// Returns the credentials of this machine's servers that the caller can read, ordered by file
+/// name. Blocks.
 #[must_use]
 pub fn server_credentials() -> Vec<Credentials> {
     // Most machines have no server, and only root can read the files of one.
@@ -148,10 +149,12 @@ pub fn server_credentials() -> Vec<Credentials> {
         .collect()
 }
 
-/// Returns the metadata nodes in `credentials`, followed by those in the `local` files of the same cluster.
+/// Returns the addresses of the metadata nodes in `credentials`, followed by those in the `local`
+/// credentials that belong to the same cluster.
 ///
-/// A file learns of new members only while it is used. One that was idle while the cluster grew names only
-/// the first node, which may be gone, whereas the file of a running server or mount is current.
+/// A credentials file is updated with new metadata nodes only while a process uses it. A file that
+/// was idle while the cluster grew names only the first node, which may be gone, whereas the file
+/// of a running server or mount is current.
 fn known_addresses(credentials: &Credentials, local: &[Credentials]) -> Vec<String> {
     let authorities = |credentials: &Credentials| {
         let authorities = credentials.trust_bundle().authorities.into_iter();
@@ -170,8 +173,8 @@ fn known_addresses(credentials: &Credentials, local: &[Credentials]) -> Vec<Stri
     addresses
 }
 
-/// Returns the default memory budget of a process that may use `usable_bytes`. The share is small,
-/// because the memory is there for the applications, and a machine may have many mounts.
+/// Returns the default memory budget of a process that may use `usable_bytes`. The budget is a
+/// small fraction, because applications need the memory, and a machine may have many mounts.
 fn default_memory_bytes(usable_bytes: u64) -> u64 {
     let share = (usable_bytes / 128).clamp(MEMORY_BYTES_USUAL, MEMORY_BYTES_DEFAULT_MAX);
     share.min(usable_bytes / 4).max(MEMORY_BYTES_MIN)

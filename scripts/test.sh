@@ -2,7 +2,7 @@
 # Runs the tests, and installs the packages that they need.
 #
 #   scripts/test.sh           unit tests, real clusters and the simulation; needs only Rust and Debian packages
-#   scripts/test.sh ci        what CI runs after that: lints, all cluster tests that are not slow, pjdfstest and S3
+#   scripts/test.sh ci        what CI runs after that: lints, the documentation site, all cluster tests that are not slow, pjdfstest and S3
 #   scripts/test.sh full      both, and then the slow tests and the longer suites
 #   scripts/test.sh quick     the edit-test loop: format, lints, unit tests and a few clusters
 #   scripts/test.sh STEP...   only these steps
@@ -13,7 +13,7 @@ chosen_profile=${BUILD_PROFILE:-}
 . "$(dirname "$0")/lib/common.sh"
 
 default_steps=(build unit smoke sim quickstart)
-ci_steps=(fmt shellcheck ruff workflows deny clippy cluster seeds posix s3 quickstart_s3)
+ci_steps=(fmt shellcheck ruff workflows book deny clippy cluster seeds posix s3 quickstart_s3)
 long_steps=(doc slow fsx kernels mpi analytics console write_behind s3_unit s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
@@ -41,6 +41,7 @@ can_run_step() {
     shellcheck) can_run shellcheck shellcheck ;;
     ruff) can_create_venv ;;
     workflows) can_get_from_conda actionlint ;;
+    book) can_run python3 python3 && can_get_from_conda mdbook && can_get_from_conda mdbook-mermaid && can_get_from_conda lychee ;;
     deny) can_get_from_conda cargo-deny ;;
     # Each of these tests checks its own requirements.
     smoke | quickstart) can_mount || true ;;
@@ -189,6 +190,23 @@ step_ruff() {
 step_workflows() {
     need_conda_package actionlint actionlint
     actionlint .github/workflows/*.yml
+}
+
+# Builds the documentation site, and checks its links and anchors.
+step_book() {
+    need_conda_package mdbook mdbook
+    need_conda_package mdbook-mermaid mdbook-mermaid
+    need_conda_package lychee lychee
+    # mdbook-mermaid edits book.toml and puts a large JavaScript library beside it, so it gets a copy outside the sources.
+    local book=$TARGET/book
+    rm -rf "$book"
+    mkdir -p "$book"
+    cp book.toml "$book"
+    ln -s "$ROOT/docs" "$ROOT/scripts" "$book"
+    mdbook-mermaid install "$book"
+    mdbook build "$book" --dest-dir "$book/html"
+    lychee --offline --include-fragments --no-progress --root-dir "$book/html" --index-files index.html "$book/html"
+    note "the site is at $book/html/index.html"
 }
 
 step_deny() {

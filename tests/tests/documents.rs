@@ -343,23 +343,76 @@ fn pages() -> Result<Vec<PathBuf>> {
     Ok(pages)
 }
 
+/// The anchors of the headings of a Markdown page, as GitHub and mdBook derive them: the heading
+/// in lower case, without punctuation, and with hyphens for spaces. A repeated heading gets the
+/// suffix `-1`, `-2` and so on.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let mut anchors = BTreeSet::new();
+    let mut in_code_block = false;
+    for line in text.lines() {
+        if line.trim_start().starts_with("```") {
+            in_code_block = !in_code_block;
+        }
+        if in_code_block || !line.starts_with('#') {
+            continue;
+        }
+        let heading = line.trim_start_matches('#').trim().to_lowercase();
+        let base: String = heading
+            .replace(' ', "-")
+            .chars()
+            .filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+            .collect();
+        let mut anchor = base.clone();
+        let mut repeats = 0;
+        while anchors.contains(&anchor) {
+            repeats += 1;
+            anchor = format!("{base}-{repeats}");
+        }
+        anchors.insert(anchor);
+    }
+    anchors
+}
+
+#[test]
+fn every_page_is_in_the_table_of_contents() -> Result<()> {
+    let summary = fs::read_to_string(document("SUMMARY.md"))?;
+    let docs = bins::repository().join("docs");
+    for page in files_below(docs.clone(), "md")? {
+        let name = page.strip_prefix(&docs)?.display().to_string();
+        ensure!(
+            name == "SUMMARY.md" || summary.contains(&format!("]({name})")),
+            "docs/SUMMARY.md does not list {name}, so the site would lack that page"
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn relative_links_resolve() -> Result<()> {
     for page in pages()? {
         let text = fs::read_to_string(&page)?;
         let parts: Vec<&str> = text.split("](").collect();
         for (before, after) in parts.iter().zip(&parts[1..]) {
-            let target = after.split([')', '#']).next().unwrap_or_default();
-            if target.is_empty() || target.contains("://") {
+            let link = after.split(')').next().unwrap_or_default();
+            if link.contains("://") {
                 continue;
             }
-            let path = page
-                .parent()
-                .context("a page has a directory")?
-                .join(target);
+            let (target, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let path = if target.is_empty() {
+                page.clone()
+            } else {
+                page.parent()
+                    .context("a page has a directory")?
+                    .join(target)
+            };
             ensure!(
                 path.exists(),
                 "{}: the link to {target} leads nowhere",
+                page.display()
+            );
+            ensure!(
+                anchor.is_empty() || anchors(&fs::read_to_string(&path)?).contains(anchor),
+                "{}: the link to {link} names no heading",
                 page.display()
             );
             if target.ends_with(".rs") {

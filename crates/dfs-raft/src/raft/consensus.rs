@@ -31,8 +31,9 @@ pub struct Leadership {
     pub leader: Option<Member>,
 }
 
-/// Holds the openraft instance, which starts once the node knows whether to form, join or resume a
-/// cluster, and the [`Leadership`] that the module `leadership` derives from it.
+/// Holds the openraft instance, and the [`Leadership`] that the module `leadership` derives from
+/// its metrics. openraft is started only when the node knows whether to form, join or resume a
+/// cluster.
 pub(crate) struct Consensus {
     me: RaftId,
     raft: OnceLock<Raft>,
@@ -68,7 +69,8 @@ impl Consensus {
         Some(read(&metrics.borrow_watched()))
     }
 
-    /// Returns the effective membership, which is empty until Raft has started.
+    /// Returns the effective membership: the newest one in the log, whether or not it is committed.
+    /// It is empty until Raft has started.
     pub(super) fn membership(&self) -> Arc<StoredMembership> {
         self.metrics(|metrics| metrics.membership_config.clone())
             .unwrap_or_default()
@@ -89,7 +91,8 @@ impl Consensus {
     /// may not serve yet.
     pub(super) fn leading(&self) -> Result<(Vote, Arc<StoredMembership>), RpcError> {
         let leading = self.metrics(|metrics| {
-            // The reported vote is the last flushed one, so it may lag behind the state.
+            // The metrics report the vote that was last flushed to disk, which may be older than
+            // `metrics.state`.
             let own_vote = Vote::new_committed(metrics.current_term, self.me);
             (metrics.state == ServerState::Leader && metrics.vote == own_vote)
                 .then(|| (own_vote, metrics.membership_config.clone()))
@@ -137,7 +140,7 @@ impl Consensus {
     pub(super) async fn admit(&self) -> Result<u64, RpcError> {
         if *self.is_transferring.borrow() {
             let mut changes = self.is_transferring.subscribe();
-            // After a timeout, the leadership decides as usual.
+            // If the transfer takes too long, the request proceeds under the current leadership.
             drop(tokio::time::timeout(TRANSFER_WAIT, changes.wait_for(|now| !now)).await);
         }
         self.serving_term()

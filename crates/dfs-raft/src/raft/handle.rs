@@ -33,7 +33,8 @@ use crate::{
     wal::LogStore,
 };
 
-/// Maximum staleness of a node that reports itself as ready. It spans an election.
+/// Maximum staleness of the state of a node that reports itself as ready. It is longer than an
+/// election, so that nodes stay ready while the leader changes.
 const READY_STALENESS_MAX: Duration = Duration::from_secs(5);
 
 /// Raft status of this node.
@@ -96,7 +97,8 @@ impl RaftHandle {
         }
     }
 
-    /// Returns what this process knows about its metadata history.
+    /// Returns what this process knows about whether its metadata is current, or comes from an old
+    /// copy of the data directory.
     pub fn history(&self) -> &HistoryTrust {
         self.local.history()
     }
@@ -133,7 +135,7 @@ impl RaftHandle {
     /// `reader`. `f` must be short and must not block.
     ///
     /// # Errors
-    /// `Unavailable` if the state may be too old. For a bound of zero, those of
+    /// `Unavailable` if the state may be too old. If the bound allows no staleness, the errors of
     /// [`RaftHandle::read_linearizable`].
     pub async fn read_bounded<R>(
         &self,
@@ -158,7 +160,8 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Returns the receipt for reads of this node's state that have finished.
+    /// Returns this node's applied log position, and whether it is the leader. Call it after a
+    /// read, so that the position covers every change that the read has seen.
     #[must_use]
     pub fn read_receipt(&self) -> ReadReceipt {
         ReadReceipt {
@@ -171,7 +174,7 @@ impl RaftHandle {
     /// clone of the state.
     ///
     /// # Errors
-    /// Those of [`RaftHandle::read_linearizable`]; `Internal` if `f` panicked.
+    /// The errors of [`RaftHandle::read_linearizable`]; `Internal` if `f` panicked.
     pub async fn read_blocking<R: Send + 'static>(
         &self,
         f: impl FnOnce(&MetaState) -> R + Send + 'static,
@@ -186,14 +189,15 @@ impl RaftHandle {
         })?
     }
 
-    /// Reads this node's local state, which may be stale. For control loops whose proposals are
-    /// validated on apply. A store fault stops the node and unwinds the calling task.
+    /// Reads this node's local state, which may be stale. That is good enough for a background task
+    /// whose commands the state machine checks again when it applies them. If the store cannot be
+    /// read, the node stops, and the calling task unwinds as in a panic.
     pub fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         self.state_machine.read_local(f)
     }
 
-    /// Whether reads of the store have waited for the disk in the last second, so that the next ones
-    /// are likely to.
+    /// Whether reads of the store have waited for the disk in the last second, so that the next
+    /// ones are likely to.
     #[must_use]
     pub fn is_store_cold(&self) -> bool {
         self.state_machine.is_store_cold()
@@ -206,11 +210,13 @@ impl RaftHandle {
         self.proposer.now_ns()
     }
 
-    /// The median clock of the nodes, in nanoseconds since the Unix epoch. It dates tokens and
-    /// certificates, because unlike cluster time it goes back after an error.
+    /// The median of the nodes' wall clocks, in nanoseconds since the Unix epoch. Tokens and
+    /// certificates are dated with it instead of cluster time: when a clock that was ahead is
+    /// corrected, the median goes back at once, whereas cluster time stays ahead.
     ///
     /// # Errors
-    /// `Unavailable` while the local clock contradicts the log and too few nodes have reported theirs.
+    /// `Unavailable` while the local clock is implausible, given the time of the last log entry,
+    /// and too few nodes have reported their clocks.
     pub fn median_clock_ns(&self) -> Result<i64, RpcError> {
         self.proposer.median_clock_ns().ok_or_else(|| {
             unavailable("the leader waits for the other nodes to confirm its clock; retry in 30 s")
@@ -240,7 +246,8 @@ impl RaftHandle {
         self.consensus.subscribe()
     }
 
-    /// Subscribes to the sequence number of the newest event in the local state.
+    /// Subscribes to the sequence number of the newest entry in the cluster's event log, in this
+    /// node's state.
     #[must_use]
     pub fn newest_event(&self) -> watch::Receiver<u64> {
         self.state_machine.newest_event()
@@ -373,7 +380,8 @@ impl RaftHandle {
         self.local.cluster().epoch()
     }
 
-    /// The timeline of the local state, in constant time.
+    /// Returns, in constant time, the record of which process has proposed each range of the log
+    /// entries that this node has applied.
     pub fn timeline(&self) -> Timeline {
         self.state_machine.published().timeline().clone()
     }

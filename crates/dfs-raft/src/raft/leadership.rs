@@ -1,5 +1,6 @@
-//! Follows openraft's metrics: derives who the leader is and whether this node may serve, and keeps
-//! the identity file current.
+//! The task that watches openraft's metrics. It publishes who the leader is and whether this node
+//! may serve requests. It also records the cluster id and the members' addresses in the identity
+//! file of the data directory.
 //!
 //! A node may serve if it is the leader, has applied an entry of its own term, knows the cluster
 //! id, and was recently confirmed by a quorum.
@@ -64,16 +65,19 @@ pub(super) async fn run(
                 leader: metrics.current_leader,
                 serves: *confirmed.borrow_and_update() && is_ready_leader(&local, &metrics),
             };
-            // openraft publishes the server metrics first. If they are ahead of what this iteration
-            // has used, waiting for their next change would miss the current one.
+            // openraft has two channels: `metrics`, which changes with every log entry, and
+            // `server_metrics`, which changes only with the role, vote, leader or membership and is
+            // published first. If `server` is newer than the other values that this iteration has
+            // read, the loop must wait on `metrics`. Waiting on `server_metrics` would miss the
+            // change, because it is already marked as seen there.
             let is_current = server.state == metrics.state
                 && server.vote == metrics.vote
                 && server.current_leader == metrics.current_leader
                 && server.membership_config.log_id() == membership.log_id();
             (current, current.serves && is_current)
         };
-        // A joining node hears from the leader before it receives the membership, which has the leader's name
-        // and address.
+        // A joining node hears from the leader before it receives the membership, which has the
+        // leader's name and address.
         if current != last || (has_new_members && !current.serves) {
             let leadership = Leadership {
                 term: current.term,
@@ -89,8 +93,9 @@ pub(super) async fn run(
             last = current;
         }
         let is_running = tokio::select! {
-            // A leader that serves need not be woken by the progress of its log. After a failure of
-            // openraft, the next iteration waits for the full metrics, which have the error.
+            // A leader that serves waits only on `server_metrics`, so that log entries do not wake
+            // this task. If openraft fails, the next iteration waits on `metrics`, which carries
+            // the error.
             changed = server_metrics.changed(), if is_steady => changed.is_ok(),
             changed = metrics.changed(), if !is_steady => changed.is_ok(),
             changed = confirmed.changed() => changed.is_ok(),
@@ -142,7 +147,8 @@ fn log_ignored_options(agreed: ClusterSettings, configured: ClusterSettings) {
     }
 }
 
-/// Records the addresses of the other members in the identity file, for the module `refill`.
+/// Records the addresses of the other members in the identity file. If the store is lost, and the
+/// membership with it, the module `refill` uses them to fetch the state.
 async fn record_members(local: &LocalNode, membership: &StoredMembership) {
     let addresses: Vec<String> = membership
         .nodes()

@@ -29,8 +29,8 @@ use crate::{
     wal::{self, LogStore},
 };
 
-/// Shutdown timeout, out of the process's total of five seconds. The last write to a slow disk may
-/// use most of it.
+/// Time allowed for stopping Raft, out of the five seconds in which the process must exit. The last
+/// write to a slow disk may use most of it.
 const STOP_TIMEOUT: Duration = Duration::from_millis(3600);
 
 /// A running node.
@@ -45,10 +45,10 @@ pub struct RaftNode {
 }
 
 impl RaftNode {
-    /// Opens the data directory and starts the node. An established member is running when this
-    /// returns, unless it must refill its store. Any other node forms or joins a cluster in the
-    /// background, which requires [`RaftNode::service`] to be served. A new cluster adopts the
-    /// trust bundle of `credentials`.
+    /// Opens the data directory and starts the node. A node that is already a member is running
+    /// when this returns, unless it must first fetch its lost store from another member. Any other
+    /// node forms or joins a cluster in the background, so the caller must serve
+    /// [`RaftNode::service`]. A new cluster adopts the trust bundle of `credentials`.
     ///
     /// # Errors
     /// The settings or the data directory are unusable.
@@ -242,7 +242,7 @@ struct OpenedStorage {
     startup: StartupState,
 }
 
-/// Opens the log, after repairing damage that the store covers.
+/// Opens the log. A damaged log is repaired if the store already contains all the damaged entries.
 fn open_log(
     root: &Path,
     store: Option<&OpenedStore>,
@@ -258,7 +258,7 @@ fn open_log(
     let Some(covered) = store.state.last_log_id() else {
         return Err(error);
     };
-    // The whole store must be intact before entries are discarded.
+    // The repair discards the entries that the store contains, so verify the whole store first.
     if let Err(cause) = store.verify() {
         tracing::error!(%cause, "cannot repair the log, because the store cannot be read either");
         return Err(error);
@@ -289,8 +289,8 @@ fn open(settings: &RaftSettings) -> Result<OpenedStorage, RaftNodeError> {
         }
         .into());
     }
-    // A lost store is rebuilt from the log if that is complete, and otherwise by the module
-    // `refill`.
+    // A lost store is rebuilt from the log if nothing has been purged. Otherwise the module
+    // `refill` must fetch the store, which needs the address of another member.
     if let Some(purged) = log.purged_index()
         && covered < Some(purged)
         && dir.member_addresses().is_empty()

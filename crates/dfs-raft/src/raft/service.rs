@@ -1,9 +1,11 @@
 //! The gRPC service that other metadata nodes call.
 //!
-//! Every Raft message is validated before openraft sees it. Messages for another node, from another
-//! cluster, epoch or timeline, with an incompatible wire version or with an implausible term are
-//! rejected, so that a wrong address or an old disk image cannot affect the group. A joining node
-//! accepts entries and snapshots but does not vote; see the module `bootstrap`.
+//! Every Raft message is validated before openraft sees it, so that a wrong address or a node
+//! started from an old disk image cannot affect the group. A message is rejected if it is for
+//! another node, comes from another cluster or cluster epoch, comes from a node whose log has
+//! forked from this node's (module `timeline`), or has an incompatible wire version or an
+//! implausible term. A joining node accepts entries and snapshots but does not vote; see the module
+//! `bootstrap`.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -133,7 +135,8 @@ impl RaftRpcService {
             return Err(RpcError::new(ErrorCode::WrongNode, message));
         }
         if let Some(ours) = self.local.cluster().id() {
-            // A founding member may have sent it just before it applied the creation of the cluster.
+            // The error is retryable, because a member of a new cluster sends requests without a
+            // cluster id until it has applied the entry that sets the id.
             if request.cluster_id.is_empty() {
                 return Err(self.unavailable("accepts only requests that name its cluster"));
             }
@@ -160,11 +163,12 @@ impl RaftRpcService {
                 return Err(self.forked(index));
             }
         } else if self.local.settings().join.is_empty() && self.local.settings().peers.len() == 1 {
-            // The sender can only be in another cluster, which has had a member at this address. Its
-            // entries would be mixed with those that this node is writing to found its own.
+            // This node is founding a cluster alone, so the sender must belong to another cluster,
+            // which once had a member at this address. Accepting the sender's entries would mix the
+            // logs of the two clusters.
             return Err(self.unavailable("is forming a cluster of its own"));
         }
-        // Otherwise requests would pile up in memory behind the disk.
+        // Refuse requests while the disk is stalled, because they would pile up in memory.
         self.read_lease.check_disk()?;
         self.consensus
             .raft()
@@ -180,7 +184,8 @@ impl RaftRpcService {
         check_leader_vote(raft, &append.vote)?;
         check_entries(&append)?;
         self.check_keeps_applied(raft, &append)?;
-        // openraft discards nothing for a deposed leader.
+        // A request from an earlier term needs no check, because openraft rejects it without
+        // discarding any entry.
         if append.vote.leader_id.term >= current_term(raft) {
             let history = self.local.history();
             if let Some(committed) = append.leader_commit
@@ -197,8 +202,9 @@ impl RaftRpcService {
         Ok((raft, append))
     }
 
-    /// Checks that the log of a current leader contains the last applied entry. A leader that was
-    /// elected from old disk images would overwrite it, and its timeline shows that only later.
+    /// Checks that the sender's log does not contradict the last entry that this node has applied.
+    /// A leader that was elected by nodes with old disk images could overwrite that entry. The
+    /// timeline in its requests reveals the fork only after it has applied entries of its own.
     fn check_keeps_applied(
         &self,
         raft: &Raft,
@@ -208,11 +214,13 @@ impl RaftRpcService {
         let Some(applied) = self.state_machine.applied() else {
             return Ok(());
         };
-        // openraft tells a deposed leader about its successor.
+        // Let the request of a deposed leader through. openraft rejects it, and its response tells
+        // the sender about the newer term.
         if leader < applied.leader_id || leader.term < current_term(raft) {
             return Ok(());
         }
-        // In one log, ids are ordered like their indexes.
+        // Within one log, a higher index has a higher log id. An id that compares with `applied`
+        // differently than its index does must therefore come from another log.
         let entries = append.entries.iter().map(|entry| entry.log_id);
         let mut ids = append.prev_log_id.into_iter().chain(entries);
         match ids.find(|id| id.index.cmp(&applied.index) != id.cmp(&applied)) {
@@ -241,8 +249,9 @@ impl RaftRpcService {
         let is_fork = request.cluster_id == cluster.id_bytes()
             && request.epoch == cluster.epoch()
             && fork_index(applied.timeline(), &request.timeline)?.is_some();
-        // The address of a known member changes only through `verify_claim`, so that a copy of the
-        // whole cluster cannot stop the original.
+        // Ignore the address of a member that this node knows, which may change only through
+        // `verify_claim`. Otherwise someone could start a copy of the whole cluster at other
+        // addresses, and its handshakes could make the original nodes stop.
         let is_new = (is_fork || cluster.id().is_none())
             && applied.membership().get_node(&request.raft_id).is_none()
             && !self.peers.addresses().contains(&request.address);
@@ -262,8 +271,9 @@ impl RaftRpcService {
         let vote = VoteRequest::from(decode::<WireVoteRequest>(&request.payload)?);
         check_term(raft, &vote.vote)?;
         self.check_member()?;
-        // The leader that this node followed before its restart gives up its read lease when it
-        // begins a transfer.
+        // A restarted node abstains to protect the read lease of the leader that it followed. That
+        // is unnecessary if this leader has begun a transfer, because it has then revoked its read
+        // lease.
         let is_released = vote
             .leadership_transfer_from
             .is_some_and(|leader| self.log.vote() == Some(leader));
@@ -314,7 +324,9 @@ impl RaftRpcService {
             ..HandshakeResponse::default()
         };
         let Ok(raft) = self.consensus.raft() else {
-            // A node that refills its store has voted before, and a joining node counts its term.
+            // Raft is not running yet, for example because this node is fetching a lost store.
+            // Report the term of the saved vote, because a joining node needs the highest term of
+            // any voter.
             if let Some(vote) = self.log.vote() {
                 response.term = vote.leader_id.term;
             }
@@ -510,7 +522,8 @@ impl RaftRpcService {
         let responses = raft
             .stream_append(input)
             .map(move |result| {
-                // The frozen encoding has no place for openraft's hint about a conflict.
+                // Convert to the type that earlier releases decode, which lacks openraft's hint
+                // about where the logs conflict.
                 let result: StreamAppendResult<TypeConfig> =
                     result.map_err(stopped)?.map_err(Into::into);
                 Ok(service.encode_response(&result)?)
@@ -528,10 +541,12 @@ impl RaftRpcService {
             let message = "a heartbeat must not carry entries";
             return Err(invalid(message));
         }
-        // openraft holds back all responses while it installs a snapshot, which may have to wait
-        // for a checkpoint. A leader that needs this node would lose its quorum, and start the
-        // snapshot again. The acknowledgement only grants the leader lease, so it can be sent as
-        // soon as the vote is accepted. openraft handles both calls in order.
+        // Do not wait for `append_entries` alone. openraft holds back all responses while it
+        // installs a snapshot, and the installation may have to wait for a checkpoint. A leader
+        // that needs this node for its quorum would then lose the quorum, and start the snapshot
+        // again. A heartbeat response only promises not to vote for another node, so it can be sent
+        // as soon as openraft has accepted the leader's vote. openraft handles the two calls in
+        // order, so the second call sees the effect of the first.
         let vote = heartbeat.vote;
         let response = tokio::select! {
             biased;
@@ -556,8 +571,8 @@ impl RaftRpcService {
         let (raft, vote) = self.decode_vote(&request)?;
         let response = raft.vote(vote).await.map_err(stopped)?;
         if response.vote_granted {
-            // A deposed leader may still hold its read lease, which must end before the
-            // candidate wins.
+            // If this node was the leader, its read lease may not have expired yet. It must stop
+            // serving reads before its vote lets the candidate win.
             self.read_lease
                 .revoke(response.vote.leader_id.term.saturating_sub(1));
         }
@@ -568,7 +583,8 @@ impl RaftRpcService {
         let raft = self.check_envelope(&request)?;
         let transfer: TransferLeaderRequest<TypeConfig> = decode(&request.payload)?;
         check_leader_vote(raft, transfer.from_leader())?;
-        // The target campaigns even while elections are disabled.
+        // openraft makes the target of a transfer campaign even while its elections are disabled,
+        // so a node that has not caught up must refuse here.
         self.check_member()?;
         if *transfer.to_node_id() == self.local.id() {
             failpoint::hit(Failpoint::LeaderTransferReceived);
@@ -592,7 +608,8 @@ impl RaftRpcService {
         check_leader_vote(raft, &vote)?;
         check_log_id(meta.last_log_id, &vote)?;
         check_membership(meta.last_membership.membership())?;
-        // A snapshot does not show which of the entries that it replaces are part of it.
+        // A snapshot does not list its entries, so this node cannot tell whether the leader has the
+        // uncommitted entries at the end of the local log. Assume that they would be discarded.
         if self.log.committed_index() < self.log.last_index() {
             self.local.history().check_discard(envelope.history())?;
         }

@@ -14,7 +14,8 @@ use crate::{raft_types::MetaNode, store::StoreSettings};
 
 /// Default of [`RaftSettings::log_bytes_max`]; far more than a healthy log holds.
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
-/// The entries for followers may take 1/N of the memory.
+/// The index of the log entries that the leader keeps for lagging followers may take 1/N of the
+/// memory.
 const MEMORY_SHARE_DIVISOR: u64 = 8;
 /// Maximum number of entries in one append request. The log store limits their size.
 const MESSAGE_ENTRIES_MAX: u64 = 256;
@@ -97,7 +98,8 @@ pub struct RaftSettings {
     pub log_segment_bytes: u64,
     /// Encoded size in bytes at which the log is compacted, however few entries it has.
     pub log_bytes_max: u64,
-    /// Limits of the further entries that the leader keeps for its followers.
+    /// Limits on the entries that the leader keeps for lagging followers, in addition to
+    /// `log_retain_entries`.
     pub log_retention: LogRetention,
     /// The highest feature version that this node supports; lowered only by tests.
     pub feature_version_max: u32,
@@ -188,7 +190,8 @@ impl RaftSettings {
         let rpc_timeout_ms = millis(self.rpc_timeout());
         openraft::Config {
             cluster_name: "dfs".into(),
-            // The module `read_lease` triggers the heartbeats, so their interval is only a timeout.
+            // The module `read_lease` triggers the heartbeats. openraft then uses
+            // `heartbeat_interval` only as the timeout of a heartbeat.
             enable_heartbeat: false,
             heartbeat_interval: rpc_timeout_ms - 1,
             election_timeout_min: rpc_timeout_ms,
@@ -196,16 +199,17 @@ impl RaftSettings {
             // The module `bootstrap` enables elections once the node may vote.
             enable_elect: false,
             enable_pre_vote: Some(true),
-            // A leader that reaches only a minority pauses its messages, so that this minority
-            // can vote for a node that reaches a quorum.
+            // A leader that reaches only a minority pauses its messages. Otherwise those followers
+            // would keep renewing their leader leases, and refuse to vote for a node that can reach
+            // a quorum.
             quorum_loss_probe_interval: Some(2 * leader_lease_ms),
-            // A former leader would campaign right after its restart, without a pre-vote and before
-            // the module `bootstrap` has enabled elections.
+            // With this option, a former leader would campaign right after its restart, without a
+            // pre-vote and before the module `bootstrap` has enabled elections.
             enable_leader_restore: Some(false),
             // A wiped follower rejoins with an empty log; the module `bootstrap` makes that safe.
             allow_log_reversion: Some(true),
             max_payload_entries: MESSAGE_ENTRIES_MAX,
-            // The module `log_compaction` triggers snapshots and purges.
+            // The module `log::compaction` triggers snapshots and purges.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             ..openraft::Config::default()

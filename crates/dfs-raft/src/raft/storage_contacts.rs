@@ -1,5 +1,6 @@
-//! Remembers which storage nodes have reached this metadata node. A follower only redirects them, but
-//! their requests prove that they are running.
+//! Remembers which storage nodes have sent requests to this metadata node. A follower only
+//! redirects such requests to the leader, but they prove that the storage node is running. The
+//! leader can ask the followers for these records.
 
 use std::{
     collections::BTreeMap,

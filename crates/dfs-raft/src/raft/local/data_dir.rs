@@ -69,7 +69,8 @@ pub enum DataDirError {
         /// Name of this node.
         name: String,
     },
-    /// The history in the directory is not that of the leader.
+    /// The log in the directory has diverged from the leader's, because one of the two nodes was
+    /// started from an old copy of its data.
     #[error(
         "data directory {path} holds another metadata history than the leader: one of them was \
          started from an old copy of its data. Keep the directory, because it may hold the only \
@@ -117,7 +118,8 @@ pub enum DataDirError {
 pub(crate) enum Exclusion {
     /// The node was removed from the cluster.
     Removed,
-    /// The node led a history of its own while the cluster had another leader.
+    /// The node was the only voter in its own membership, and its log has diverged from that of the
+    /// cluster's leader.
     Forked,
 }
 
@@ -137,11 +139,13 @@ struct Identity {
     exclusion: Option<Exclusion>,
     /// `restore` or `rescue` while one of them is in progress in this directory; otherwise empty.
     unfinished: String,
-    /// The longest leader lease that this node may have granted: how long it refuses to vote after
-    /// contact with a leader. Raised before granting longer leases, and lowered only after they
-    /// have expired.
+    /// The longest leader lease that this node may have granted: how long it has promised not to
+    /// vote for another node after contact with a leader. A restarted node does not vote for this
+    /// long. When the setting changes, the value is raised before the node grants a longer lease,
+    /// and lowered only after all longer leases have expired.
     leader_lease_ms: u64,
-    /// Addresses of the other members. The membership itself is lost with a corrupt store.
+    /// Addresses of the other members. The membership is kept in the store, so a node whose store
+    /// is corrupt needs this copy to find a member from which to fetch the state.
     member_addresses: Vec<String>,
 }
 
@@ -152,8 +156,8 @@ impl data_dir::Identity for Identity {
                                          node resynchronizes from the others";
 }
 
-/// Returns the Raft id of the node that owns the data directory `path`, or `None` if the directory is
-/// new. Blocks on the disk.
+/// Returns the Raft id of the node that owns the data directory `path`, or `None` if the directory
+/// is new. Blocks on the disk.
 ///
 /// # Errors
 /// The identity file is unusable.
@@ -237,7 +241,8 @@ impl DataDir {
         self.identity.lock().cluster.map(|cluster| cluster.0)
     }
 
-    /// Whether the node is a full member.
+    /// Whether the node is a full member: the directory holds every vote and log entry that the
+    /// node has ever acknowledged.
     pub(crate) fn is_complete(&self) -> bool {
         self.identity.lock().complete
     }

@@ -1,8 +1,13 @@
-//! Whether this node's metadata is known to be current, and whether a leader may replace its entries.
+//! Protects committed log entries from a leader that was started from an old copy of its data, for
+//! example from a disk image. Such a leader has a different *history*, or sequence of log entries,
+//! than the cluster had.
 //!
-//! A node cannot tell whether the last entries in its log were committed. If a leader lacks them,
-//! either they were not, or that leader was elected from old disk images and this node has the only
-//! copy. Only the storage nodes can tell the two apart, so every message says what they have reported:
+//! A follower cannot tell whether the last entries in its log were committed. If a new leader lacks
+//! them, either they were never committed, or the leader was elected by nodes with old data and
+//! this follower has the only copy. The storage nodes can tell the two cases apart, because they
+//! remember the last log position that they have seen (ADR 0034). Every Raft message therefore
+//! carries a status that says whether the storage nodes have confirmed the sender's history, or
+//! have seen entries that the sender lacks (`Disputed`):
 //!
 //! | the leader's [`HistoryStatus`] | a follower with entries that the leader lacks |
 //! |---|---|
@@ -11,11 +16,13 @@
 //! | `Stalled` | discards them, because storage nodes cannot report to a leader without a quorum |
 //! | `Disputed` | keeps them, until an administrator rescues this node or accepts the loss |
 //!
-//! A waiting follower still acknowledges heartbeats. The leader therefore keeps its read lease, and
-//! becomes `Stalled` if it needs that follower, so an ordinary crash never needs an administrator.
+//! A waiting follower still acknowledges heartbeats, so the leader keeps its read lease. If the
+//! leader cannot commit entries without that follower, its status becomes `Stalled`, and the
+//! follower gives way. Recovery from an ordinary crash therefore never needs an administrator.
 //!
-//! A node that has *applied* such entries knows that they were committed. It is a witness against the
-//! leader, like a storage node, and the handshakes take its word there.
+//! A metadata node that has *applied* entries that the leader lacks knows that they were committed.
+//! Like a storage node, it is then a *witness* that the leader runs from old data. The leader
+//! learns of those entries from the witness's handshake response.
 
 use std::{
     collections::BTreeMap,
@@ -39,10 +46,12 @@ use crate::{
     wal::LogStore,
 };
 
-/// The code of a refusal to discard entries. It says nothing about the reachability of the node.
+/// The error code with which a follower refuses to discard log entries. The leader does not count
+/// this error as a sign that the follower is down.
 pub(crate) const KEEPS_ENTRIES: ErrorCode = ErrorCode::PreconditionFailed;
 
-/// What this process knows about its history. It is kept across Raft terms.
+/// What this process knows about whether its metadata is current. The knowledge is kept across Raft
+/// terms.
 pub struct HistoryTrust {
     log: LogStore,
     state_machine: StateMachine,
@@ -55,16 +64,18 @@ pub struct HistoryTrust {
     witnesses: Mutex<BTreeMap<String, HistoryWitness>>,
 }
 
-/// What another metadata node has said about its history.
+/// Another metadata node's evidence that this node may lack committed entries.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryWitness {
-    /// The last entry that it has applied.
+    /// The last log entry that the other node has applied.
     pub entry: TimelineEntry,
-    /// The epoch of the last loss that it knows to have been accepted. A later one voids its word.
+    /// The cluster epoch in which an administrator last accepted a loss of changes, as far as the
+    /// other node knows. If a loss has been accepted since then, the evidence no longer counts.
     pub accepted_epoch: u64,
 }
 
-/// The end of the log at some time.
+/// The last log index and the vote at the instant `since`. A leader is stalled if that index stays
+/// uncommitted for too long.
 #[derive(Clone, Copy)]
 struct AwaitedCommit {
     vote: Option<Vote>,
@@ -100,8 +111,9 @@ impl HistoryTrust {
         self.witnesses.lock().insert(name.to_owned(), witness);
     }
 
-    /// Takes the entries that other metadata nodes had applied before this one, by their names. A leader
-    /// that still lacks one after it has applied a later entry runs from old data.
+    /// Removes and returns the evidence from [`HistoryWitness`]es, by node name. A witness may only
+    /// have been slightly ahead of this node. But a leader that has applied a later index, and
+    /// still lacks the witness's entry, runs from old data.
     pub fn take_witnesses(&self) -> BTreeMap<String, HistoryWitness> {
         std::mem::take(&mut self.witnesses.lock())
     }
@@ -120,7 +132,8 @@ impl HistoryTrust {
         }
     }
 
-    /// Measures from call to call, which a leader makes with every heartbeat.
+    /// Whether the end of the log, as noted by an earlier call, has stayed uncommitted for
+    /// `stall_limit`. A leader calls this for every heartbeat, so no timer is needed.
     fn is_stalled(&self) -> bool {
         let vote = self.log.vote();
         let mut awaited = self.awaited.lock();
@@ -138,12 +151,13 @@ impl HistoryTrust {
         false
     }
 
-    /// Records a message of the current leader, which has the given status and has `committed` an entry
-    /// of its own term.
+    /// Records a message from the current leader. `leader` is its status, and `committed` is a
+    /// committed entry of its own term.
     ///
-    /// If the storage nodes have confirmed that leader and this node has the entry, this node is current
-    /// too. Should it become the next leader, it need not wait for their heartbeats, which take seconds
-    /// to find it if its predecessor has gone silent.
+    /// If the storage nodes have confirmed the leader and this node has that entry, this node is
+    /// current too. If it becomes the next leader, it then need not wait for a confirmation of its
+    /// own. That could take seconds, because the storage nodes must first notice that the old
+    /// leader has gone silent.
     pub(crate) fn record_leader(&self, leader: HistoryStatus, committed: LogId) {
         if leader == HistoryStatus::Confirmed
             && !self.is_established()
@@ -157,7 +171,8 @@ impl HistoryTrust {
     pub(crate) fn check_discard(&self, leader: HistoryStatus) -> Result<(), RpcError> {
         let cause = match leader {
             HistoryStatus::Confirmed | HistoryStatus::Stalled => return Ok(()),
-            // This node is on the disputed history itself, so it has nothing that the leader has lost.
+            // This node has applied the entry that marks the history as disputed. It therefore
+            // shares the leader's history, and has none of the entries that the leader has lost.
             _ if self.state_machine.read_local(is_disputed) => return Ok(()),
             HistoryStatus::Unconfirmed => "the storage nodes have not confirmed the leader yet",
             HistoryStatus::Disputed => {
@@ -182,7 +197,8 @@ pub fn is_disputed(metadata: &MetaState) -> bool {
     safe_mode.is_some_and(|state| state.timeline_conflict)
 }
 
-/// Describes `metadata` for a handshake.
+/// Returns, for a handshake, whether the history of `metadata` is disputed, and when an
+/// administrator last accepted a loss of changes.
 pub(crate) fn standing(metadata: &MetaState) -> TimelineStanding {
     TimelineStanding {
         is_disputed: is_disputed(metadata),
@@ -190,11 +206,13 @@ pub(crate) fn standing(metadata: &MetaState) -> TimelineStanding {
     }
 }
 
-/// Returns whether the word of one metadata node counts against the history of a leader. Each side is
-/// given as its standing and the log index of its membership.
+/// Returns whether entries that the metadata node `witness` has applied, and that `leader` lacks,
+/// are evidence that the leader runs from old data. Each node is given as its [`standing`] and the
+/// log index of its membership.
 ///
-/// It does not if that node is the one that has gone back: it is in safe mode itself, or its image is from
-/// before a change of the membership. Nor does it once an administrator has given up its changes.
+/// They are no evidence if the witness itself runs from old data: its own history is disputed, or
+/// its membership is older than the leader's. They are not needed if the leader's history is
+/// already disputed, or if an administrator has accepted their loss.
 pub(crate) fn may_testify(
     witness: (TimelineStanding, u64),
     leader: (TimelineStanding, u64),

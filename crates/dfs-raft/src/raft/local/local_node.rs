@@ -25,8 +25,9 @@ use crate::{
     raft_types::RaftId,
 };
 
-/// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. Unlike the
-/// identity file, it can be read while the disk is busy. The epoch is set before the id.
+/// The cluster id, which is unknown until the cluster is formed, and the cluster epoch. This copy
+/// of the values in the identity file can be read without waiting for a write to that file. The
+/// epoch is set before the id, so a reader that sees the id also sees the right epoch.
 pub(crate) struct ClusterIdentity {
     id: OnceLock<ClusterId>,
     epoch: AtomicU64,
@@ -140,8 +141,9 @@ impl LocalNode {
         self.is_full_member.store(true, Ordering::Release);
     }
 
-    /// Until this instant the node neither votes nor campaigns, because a leader lease that it
-    /// granted before its restart may still be valid.
+    /// Until this instant the node neither votes nor campaigns. Before its restart, it may have
+    /// granted a leader lease, which is a promise not to vote for another node, and that promise
+    /// may still be in force.
     pub(crate) fn votes_from(&self) -> Instant {
         self.votes_from
     }

@@ -1,6 +1,10 @@
 //! Disaster recovery: bootstraps a single-node cluster from a backup (restore) or from the last
 //! surviving member (rescue). Both run offline.
 //!
+//! Both take these steps: mark the identity file as unfinished, write a store whose membership has
+//! only this node, create an empty log with a new vote, and record a new cluster epoch in the
+//! identity file.
+//!
 //! ```text
 //! identity: unfinished ── store with one member ── log: vote, purged ── identity: member, new epoch
 //! ```
@@ -8,9 +12,9 @@
 //! After a crash between any two steps, no node starts on the directory, and the command can be run
 //! again: a restore starts over, a rescue continues from what is on disk.
 //!
-//! The log is reset, which also removes corruption that prevents a node from starting. A rescue
-//! skips corrupt log ranges that the store covers; otherwise it stops before the corruption and
-//! reports the lost entries.
+//! The log is replaced by an empty one, so a corrupt log no longer prevents the node from starting.
+//! A rescue first applies the old log. It skips corrupt ranges whose entries the store already
+//! contains. At any other corruption it stops reading, and reports the remaining entries as lost.
 //!
 //! Both commands load a new store and rename it over the old one, so they need space for a copy.
 //!
@@ -99,7 +103,7 @@ pub enum RecoveryError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The authority in the backup is unusable.
+    /// The certificate authority in the backup is unusable.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     /// The new credentials cannot be saved.
@@ -146,8 +150,8 @@ struct RecoveryOrigin {
 const CLOCK_SKEW_MAX_NS: i64 = 60_000_000_000;
 
 /// Creates the data directory of `me` from the backup at `from`. Returns the backup header and the
-/// new epoch, which is greater than `epoch_above`. If `credentials` is set, that file is replaced by
-/// new credentials for `me` from the backup's authority.
+/// new epoch, which is greater than `epoch_above`. If `credentials` is set, that file is replaced
+/// by new credentials for `me`, issued by the certificate authority in the backup.
 ///
 /// # Errors
 /// The backup is corrupt, the directory has data, a file cannot be written, or the backup is from
@@ -322,7 +326,7 @@ pub fn rescue<'a>(
             done_ns: unix_now_ns(),
             rescued: true,
         };
-        // The copy reads every record, so a corrupt store is found before anything is changed.
+        // Copying the store reads every record, so corruption is found before anything is changed.
         let staged = store_dir.copy(state.state(), &state.header())?;
         drop(state);
         dir.set_unfinished("rescue")?;
@@ -353,8 +357,9 @@ struct ReplayedLog {
     origin: RecoveryOrigin,
 }
 
-/// Replays the whole log, including entries not known to be committed: they may have been committed
-/// and acknowledged. The changes stay in memory, because the store may hold only committed entries.
+/// Replays the whole log. That includes entries that this node does not know to be committed,
+/// because the leader may have committed and acknowledged them. The result stays in memory: if the
+/// rescue is not carried out, the store must still contain only committed entries.
 fn replay(dir: &DataDir, store_dir: &StoreDir) -> Result<ReplayedLog, RecoveryError> {
     let store = store_dir.open_store()?;
     let mut state = store.map(|store| store.state).unwrap_or_default();
@@ -473,7 +478,9 @@ async fn bootstrap_single_node(
     let staged = staged.update(&header, |state| {
         // Trash entries do not age while the cluster is down.
         state.advance_clock(now_ns, done_ns);
-        // Small enough for applications that store inode numbers as floating-point values.
+        // Scales the jump with which new ids skip those that the old cluster may have assigned
+        // later. It is random, so that two recoveries from the same state assign different ids, and
+        // has only 16 bits, so that inode numbers stay exact as floating-point values.
         let leap = 1 + u64::from(rand::random::<u16>());
         let restored = RestoreInfo {
             done_ns,
@@ -496,7 +503,8 @@ async fn bootstrap_single_node(
     log.purge(last).await.map_err(RaftNodeError::raft)?;
     log.close().await.map_err(RaftNodeError::raft)?;
     failpoint::hit(Failpoint::RecoveryPurged);
-    // Derived from the clock, so that the later of two restores from the same backup wins.
+    // The epoch is derived from the clock, so that the later of two restores from the same backup
+    // gets the higher epoch, and fences the nodes of the earlier restore.
     let by_clock = u64::try_from(restored.done_ns / 1_000_000).unwrap_or(0);
     let epoch = by_clock.max(epoch.saturating_add(1));
     dir.finish_recovery(cluster, epoch)?;

@@ -19,7 +19,8 @@ use crate::{
 
 /// Pause after a round in which no member has provided its state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed transfer, which may have occupied the network and both disks for long.
+/// Pause after a failed transfer. It is longer, because the transfer may have kept the network and
+/// the disks of both nodes busy for a long time.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of rounds between two log messages.
 const ROUNDS_PER_LOG_MESSAGE: u32 = 30;

@@ -1,8 +1,10 @@
-//! The state machine as openraft drives it, which loads large entries only when their turn comes.
+//! Connects the state machine to openraft, and loads the commands of a large log entry only just
+//! before the entry is applied.
 //!
-//! openraft reads up to 1,024 entries ahead of the ones that it applies, whatever their size. On a
-//! follower that receives entries faster than it applies them, these could take gigabytes. The log
-//! therefore hands out large entries without their commands, and [`Applier`] reads them again.
+//! openraft reads up to 1,024 entries ahead of the entry that it applies, whatever their size. On a
+//! follower that receives entries faster than it applies them, those entries could take gigabytes.
+//! The log store therefore returns large entries without their commands, and [`Applier`] reads each
+//! of them again.
 
 use std::io;
 

@@ -2,10 +2,10 @@
 //! own.
 //!
 //! Every node keeps the last [`RaftSettings::log_retain_entries`] entries before its snapshot. The
-//! leader also keeps the entries that a follower still needs, within the limits of
-//! [`LogRetention`] and a share of the free disk space. This matters most during a snapshot transfer:
-//! if the entries after that snapshot were purged meanwhile, the follower would need another one as
-//! soon as it has installed the first, and under constant load it would never catch up.
+//! leader also keeps the entries that a follower still needs, within the limits of [`LogRetention`]
+//! and a share of the free disk space. This matters most during a snapshot transfer: if the entries
+//! after that snapshot were purged meanwhile, the follower would need a second snapshot as soon as
+//! it has installed the first, and under constant load it would never catch up.
 //!
 //! [`RaftSettings::log_retain_entries`]: crate::raft::settings::RaftSettings::log_retain_entries
 //! [`LogRetention`]: crate::raft::settings::LogRetention
@@ -33,8 +33,9 @@ use crate::{
 const PURGE_BATCH: u64 = 256;
 /// Memory that each entry takes in the indexes of the WAL, in bytes.
 pub(crate) const ENTRY_MEMORY_BYTES: u64 = 160;
-/// The entries for followers may take 1/N of the disk space that would be free without the log. The
-/// store needs the rest, because it cannot reuse pages during a snapshot transfer.
+/// The entries that the leader keeps for lagging followers may take 1/N of the disk space that
+/// would be free without the log. The rest is left to the store, whose file grows during a snapshot
+/// transfer because the pages of the snapshot cannot be reused.
 const DISK_SHARE_DIVISOR: u64 = 4;
 /// How long a measurement of the free disk space is used.
 const DISK_MEASUREMENT_TTL: Duration = Duration::from_secs(1);
@@ -84,9 +85,9 @@ pub(crate) struct LogCompactor {
     leading_since: Option<Instant>,
     /// The last measurement of the free disk space in bytes, with its time.
     free_bytes: Option<(Instant, u64)>,
-    /// The snapshot index and the length of the log, in units of the snapshot threshold, at the last
-    /// request for a snapshot. The request is repeated when they change, because openraft ignores
-    /// requests while it writes a snapshot.
+    /// The snapshot index, and the applied index divided by the snapshot threshold, at the time of
+    /// the last request for a snapshot. openraft ignores a request that arrives while it writes a
+    /// snapshot, so the request is repeated when either value changes.
     last_snapshot_request: Option<(u64, u64)>,
 }
 
@@ -152,7 +153,8 @@ impl LogCompactor {
             .log
             .unreadable_index()
             .filter(|index| *index <= applied && snapshot < (*index).max(1));
-        // A few entries can be too large, because the commit of a large file takes megabytes.
+        // The log can be too large although it has few entries, because the entry that commits a
+        // large file takes megabytes.
         let is_too_large = self.log.live_bytes() > settings.log_bytes_max
             && self.log.bytes_after(snapshot) > settings.log_bytes_max / 2;
         applied.saturating_sub(snapshot) >= settings.snapshot_threshold
@@ -198,7 +200,8 @@ impl LogCompactor {
     }
 
     /// Returns the followers that can still catch up from the log, which starts after `purged`, and
-    /// have not been silent for too long. Forgets the log overruns of those that have caught up.
+    /// that have not been silent for too long. For a follower that has caught up, resets the count
+    /// of log overruns, which are purges of entries that the follower still needed.
     fn waiting_followers(&mut self, progress: &LogProgress, purged: u64) -> Vec<WaitingFollower> {
         let mut followers = Vec::new();
         let Some(members) = &progress.matched else {
@@ -221,10 +224,12 @@ impl LogCompactor {
             if matched >= progress.snapshot {
                 peer.clear_log_overruns();
             }
-            // Followers do not call each other, so a new leader cannot know how long one was silent.
+            // Followers do not call each other, so a new leader knows nothing about the time before
+            // its election, and counts a follower's silence from the election at the earliest.
             let silence = peer.last_seen().unwrap_or(leading_for).min(leading_for);
-            // A peer that is down or rejects snapshots is offered the newest one ten times per second.
-            // Its position therefore advances, and it holds back no purge.
+            // A follower needs the entries after the last snapshot that was sent to it. A peer that
+            // is down or rejects snapshots is offered the newest snapshot ten times per second, so
+            // its position keeps advancing, and does not prevent a purge.
             let snapshots = peer.snapshots();
             let position = matched.max(snapshots.index.unwrap_or(0));
             let is_waiting = if snapshots.active > 0 {
@@ -233,7 +238,8 @@ impl LogCompactor {
                 silence < silence_max
             };
             if is_waiting {
-                // A lower position is unknown, or is about to become that of a new snapshot.
+                // A position before the start of the log means that the leader does not know the
+                // follower's position yet, or is about to send it a new snapshot.
                 let position = position.max(purged);
                 followers.push(WaitingFollower { peer, position });
             }
@@ -241,7 +247,8 @@ impl LogCompactor {
         followers
     }
 
-    /// Whether the entries after `position` fit into the shares of memory and disk space.
+    /// Whether the entries after `position` fit into the memory and the disk space that the leader
+    /// may use for lagging followers.
     fn can_keep_after(&mut self, position: u64) -> bool {
         let entries = self.log.last_index().unwrap_or(0).saturating_sub(position);
         let memory_bytes = self.local.settings().log_retention.memory_bytes;
@@ -256,8 +263,9 @@ impl LogCompactor {
         {
             return bytes;
         }
-        // A file system that cannot report its usage may still accept writes, and the share of memory
-        // limits the log. `MetaStatus` logs the error.
+        // A file system that cannot report its usage may still accept writes, so assume that it has
+        // space. The limit on memory still bounds the log. The handler of the `MetaStatus` RPC logs
+        // the error.
         let usage = atomic_file::file_system_usage(&self.local.settings().data_dir);
         let bytes = usage.map_or(u64::MAX, |usage| usage.free_bytes);
         self.free_bytes = Some((Instant::now(), bytes));

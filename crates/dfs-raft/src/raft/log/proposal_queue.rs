@@ -1,8 +1,8 @@
 //! The queue of commands that wait for a log entry.
 //!
-//! The commands of administrators and of heartbeats overtake all others, and get an entry of their
-//! own, so that their outcomes do not wait for the work of clients. Within each [`Priority`], the
-//! queue is first in, first out.
+//! Commands from administrators and from the heartbeats of storage nodes are urgent. They overtake
+//! the commands of clients, and get a log entry of their own, so that they do not wait while client
+//! commands are applied. Within each [`Priority`], the queue is first in, first out.
 
 use dfs_fsm::{ApplyResult, Command};
 use dfs_proto::{
@@ -16,10 +16,10 @@ const QUEUE_MAX: usize = 4096;
 /// Maximum number of commands in one entry.
 const COMMANDS_MAX: usize = 512;
 /// Maximum encoded size of the commands in one entry, unless a single command is larger. A follower
-/// flushes this much well within a heartbeat.
+/// can flush this much in well under a heartbeat interval.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of times that an entry lets other tasks run first.
+/// Maximum number of times that [`ProposalQueue::gather`] yields to other tasks for one entry.
 const GATHER_ROUNDS_MAX: usize = 8;
 
 pub(crate) type Reply = oneshot::Sender<Result<ApplyResult, RpcError>>;
@@ -41,9 +41,12 @@ pub(crate) enum Priority {
 impl Priority {
     pub(crate) fn of(command: &Command) -> Self {
         match command {
-            // An empty command is a barrier: it proves that earlier mutations have been decided.
+            // A command without events is a barrier: once it is applied, every mutation that was
+            // queued before it has been applied or never will be. It must therefore not overtake
+            // mutations.
             Command::RecordEvents(list) if list.events.is_empty() => Self::Ordinary,
-            // A deletion must not overtake a commit that would prevent it.
+            // Garbage collection shares the queue of the clients. Otherwise the deletion of a chunk
+            // or an inode could overtake the commit of a file that needs it.
             Command::OpenSession(_)
             | Command::CloseSession(_)
             | Command::ExpireSessions(_)
@@ -112,8 +115,9 @@ impl ProposalQueue {
         }
     }
 
-    /// Lets the runtime poll its sockets and run other tasks for as long as that queues further commands.
-    /// Requests that have already arrived thus share an entry, but no time is spent waiting for any.
+    /// Yields to the runtime, so that it polls its sockets and runs other tasks, and repeats that
+    /// while new commands keep being queued. Requests that have already arrived thus share one log
+    /// entry, but nothing waits for requests that have not arrived.
     pub(super) async fn gather(&self) {
         for _ in 0..GATHER_ROUNDS_MAX {
             let queued = self.ordinary.rest.len();
@@ -170,7 +174,8 @@ impl ProposalLane {
         while entry.len() < COMMANDS_MAX
             && let Some(proposal) = self.next.take().or_else(|| self.rest.try_recv().ok())
         {
-            // The caller has timed out with an indeterminate outcome, so the command can be skipped.
+            // The caller has timed out with an indeterminate outcome, so the command can be
+            // skipped.
             if proposal.reply.is_closed() {
                 continue;
             }

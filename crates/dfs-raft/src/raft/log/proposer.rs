@@ -34,7 +34,8 @@ use crate::{
     wal::LogStore,
 };
 
-/// Maximum number of uncommitted entries. More would only make the batches smaller.
+/// Maximum number of uncommitted entries. A higher limit would only spread the same commands over
+/// more entries.
 const IN_FLIGHT_MAX: u32 = 2;
 /// Maximum encoded size of a command. An entry that does not fit in a message would block all later
 /// commits.
@@ -63,7 +64,7 @@ pub(crate) struct Proposer {
     state_machine: StateMachine,
     /// Random id of this process in the timeline.
     id: u64,
-    /// They hold the synchronized time.
+    /// The source of the median clock, which is synchronized when the credentials are refreshed.
     credentials: Credentials,
     clock: ClusterClock,
     queue: ProposalSender,
@@ -112,7 +113,8 @@ impl Proposer {
 
     /// Queues a command and waits for its outcome.
     pub(crate) async fn propose(&self, command: Command) -> Result<ApplyResult, RpcError> {
-        // Every node would stop at an entry with a malformed command.
+        // Every node would stop when it applies an entry with a malformed command, so such a
+        // command must never enter the log.
         dfs_fsm::command::validate(&command)?;
         self.consensus.admit().await?;
         let queue = self.queue.with_priority(Priority::of(&command));
@@ -186,13 +188,16 @@ impl Proposer {
         let mut now_ns = 0;
         loop {
             queued.wait().await;
-            // A second entry hides the round trip to the followers. Without any, it would only queue for the
-            // same disk, and an entry costs as much CPU time as several commands.
+            // With followers, a second entry in flight is prepared and written during the round
+            // trip of the first. A sole voter has no round trip, so it takes all slots: a second
+            // entry would only wait for the same disk, and each entry costs as much CPU time as
+            // several commands.
             let is_alone = self.consensus.membership().voter_ids().nth(1).is_none();
             let slot = slots.acquire_many(if is_alone { IN_FLIGHT_MAX } else { 1 });
             let slot = slot.await.expect("the semaphore stays open");
             queued.gather().await;
-            // The followers alone can commit entries, so the local disk may fall behind.
+            // A quorum of followers can commit entries before the leader has flushed them, so the
+            // leader's queue of unwritten entries could otherwise grow without limit.
             log.wait_for_capacity().await;
             let entry = queued.take_entry().into_iter();
             let (commands, replies): (Vec<_>, Vec<_>) = entry
@@ -224,8 +229,8 @@ impl Proposer {
     /// Proposes a batch. It needs no deadline, because each caller has one.
     async fn submit(&self, batch: v1::LogBatch) -> Result<PendingOutcomes<'_>, RpcError> {
         let term = self.consensus.admit().await?;
-        // openraft rejects proposals while no quorum has responded recently. Wait for a round
-        // instead, which also fails if the disk is stalled.
+        // openraft rejects proposals while no quorum has responded recently. Wait for the next
+        // round of heartbeats instead. The round fails if the local disk is stalled.
         self.read_lease.check().await?;
         let (responder, response) = ProgressResponder::complete_only();
         // openraft preserves the order of these calls.
@@ -251,7 +256,8 @@ impl Proposer {
                     Ok(Err(error)) => Err(self.indeterminate(&error.to_string())),
                     Err(_) => Err(self.indeterminate(STOPPING)),
                 },
-                // The borrow of the leadership must end before the error reads it again.
+                // `wait_for` returns a guard that locks the leadership. Drop it at once, because
+                // `indeterminate` reads the leadership again.
                 () = leadership.wait_for(|now| !now.is_leader || now.term != term).map(drop) => {
                     Err(self.indeterminate(REPLACED))
                 }

@@ -62,8 +62,8 @@ async fn try_add(local: &LocalNode, peers: &Peers) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Fails if the Raft id or the name of `me` belongs to another machine. Replacing a voter is left to an
-/// administrator, because two machines may have the same name by accident.
+/// Fails if the Raft id or the name of `me` belongs to another machine. A node never replaces a
+/// voter of the same name by itself, because two machines may have the same name by accident.
 fn check_conflict(me: &Member, leader: &HandshakeResponse) -> Result<(), RpcError> {
     let mut members = leader.members.iter();
     let Some(member) =
@@ -97,8 +97,8 @@ fn check_conflict(me: &Member, leader: &HandshakeResponse) -> Result<(), RpcErro
     Err(RpcError::new(ErrorCode::AlreadyExists, message))
 }
 
-/// Needs no timeout: the leader aborts an addition that stalls, and the connection detects a dead
-/// leader.
+/// Asks the leader to add this node, and waits for the result. No timeout is needed: the leader
+/// aborts an addition that makes no progress, and the connection fails if the leader dies.
 async fn request_addition(local: &LocalNode, leader_address: &str) -> Result<(), RpcError> {
     let dialer = Dialer::to_meta(local.credentials());
     let channel = transport::connect(leader_address, &dialer, CONNECT_TIMEOUT)

@@ -15,8 +15,9 @@
 //! ```
 //!
 //! **Forming.** The configured peer with the lowest id writes the initial membership; the others
-//! wait for it. A node started with `--join` never forms a cluster, and neither does one whose
-//! credentials come from a running cluster: its disk is missing or was replaced.
+//! wait for it. A node started with `--join` never forms a cluster. Neither does a node whose
+//! credentials come from a running cluster: its empty data directory means that its disk is missing
+//! or was replaced, not that the cluster is new.
 //!
 //! **Joining.** A node that is not in the membership waits until it is added (module `members`),
 //! and follows the same steps as a node that lost its data. A node that lost its data has forgotten
@@ -149,8 +150,8 @@ impl Bootstrap {
     }
 
     async fn enter_cluster(&self, startup: StartupState) -> Result<(), RaftNodeError> {
-        // The credentials are usually on another disk, and may name members that were added after
-        // the state in the data directory.
+        // The credentials file is usually on another disk than the data directory. It may therefore
+        // be newer, and list members that the data directory does not know.
         self.peers
             .add_addresses(self.local.credentials().meta_addresses());
         self.tasks.spawn(self.log.clone().write_committed());
@@ -185,8 +186,9 @@ impl Bootstrap {
         let config = config.map_err(RaftNodeError::raft)?;
         let mut log = self.log.clone();
         if let Some(snapshot) = self.state_machine.applied() {
-            // A state from another node may end in a term that this node has not seen. The leader
-            // of that term was elected, and openraft expects no entry to be ahead of the vote.
+            // A store that was copied from another node may end in a Raft term that this node has
+            // not seen, but openraft expects no entry to be newer than the saved vote. Save a vote
+            // for the leader of that term, which is safe because it has already been elected.
             let leader = snapshot.leader_id;
             if log.vote().map_or(0, |vote| vote.leader_id.term) < leader.term {
                 let vote = Vote::new_committed(leader.term, leader.node_id);
@@ -332,8 +334,9 @@ impl Bootstrap {
     }
 }
 
-/// Enables elections once all leader leases granted before the restart have expired, and then
-/// lowers the recorded leader lease to the configured one.
+/// Enables elections once every leader lease that this node granted before its restart has expired.
+/// (A leader lease is a promise not to vote for another node.) Then lowers the lease duration in
+/// the identity file to the configured duration.
 async fn enable_elections(local: Arc<LocalNode>, raft: Raft) {
     // A sole voter cannot have granted a leader lease to another node.
     let me = local.id();
@@ -403,7 +406,7 @@ fn find_recovery_leader<'a>(
     peers: &Peers,
     responses: &'a [(String, HandshakeResponse)],
 ) -> Result<&'a HandshakeResponse, JoinBlocker> {
-    // Nodes that a restore has replaced may still run.
+    // Consider only the newest cluster epoch. Nodes from before a restore may still be running.
     let epoch = responses.iter().map(|(_, response)| response.epoch).max();
     let initialized: Vec<_> = responses
         .iter()
@@ -476,7 +479,8 @@ pub(crate) async fn init_cluster(
                 }),
                 Command::SetTrashRetentionNs(retention_ns),
             ];
-            // The leader's `security` task reports a malformed bundle.
+            // A new cluster adopts this node's trust bundle, with its certificate authorities. A
+            // malformed bundle is left out here, and reported by the leader's `security` task.
             let seed = Command::SeedSecurity(v1::TrustBundle {
                 version: 0,
                 ..local.credentials().trust_bundle()

@@ -1,8 +1,9 @@
 //! Decides whether the voters have enough disk space for the metadata to grow.
 //!
-//! Each node keeps a reserve for deletions and administration. A follower that is below its reserve
-//! says so in its heartbeat responses. Its last report stands while it does not respond, because it
-//! may have stopped on a full disk.
+//! Each node keeps a reserve of free disk space, so that deletions and administrative commands
+//! still work when the metadata may no longer grow. A follower with less free space than its
+//! reserve says so in its heartbeat responses. If the follower stops responding, the leader keeps
+//! using its last report, because a full disk may be the reason.
 
 use std::{
     path::PathBuf,
@@ -12,13 +13,15 @@ use std::{
 use dfs_os::atomic_file;
 use parking_lot::Mutex;
 
-/// The reserve in percent of the file system: half of the level at which health warns.
+/// The reserve in percent of the file system: half of the free space at which the health report
+/// warns.
 const RESERVE_PERCENT: u64 = 5;
 /// Maximum reserve in bytes.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// A disk with this many free bytes cannot be written down to its reserve within [`AMPLE_PERIOD`].
+/// Free space that cannot be used up, down to the reserve, within [`AMPLE_PERIOD`].
 const AMPLE_BYTES: u64 = 4 * RESERVE_BYTES_MAX;
-/// How long a disk with ample space is not measured again. Every mutation asks.
+/// How long a disk with ample space is not measured again. The free space is checked for every
+/// mutation, so this saves a system call on most of them.
 const AMPLE_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node that is below its reserve.
@@ -30,7 +33,7 @@ pub(crate) struct LowDisk<'a> {
 /// The file system of this node's data directory.
 pub(crate) struct DataDisk {
     dir: PathBuf,
-    /// When it was last seen to have [`AMPLE_BYTES`].
+    /// When the file system was last seen to have [`AMPLE_BYTES`] free.
     ample_at: Mutex<Option<Instant>>,
 }
 
@@ -52,8 +55,8 @@ impl DataDisk {
         {
             return None;
         }
-        // A file system that cannot report its usage may still accept writes. `MetaStatus` logs the
-        // error.
+        // A file system that cannot report its usage may still accept writes. The handler of the
+        // `MetaStatus` RPC logs the error.
         let disk = atomic_file::file_system_usage(&self.dir).ok()?;
         *self.ample_at.lock() = (disk.free_bytes >= AMPLE_BYTES).then_some(now);
         let reserve_bytes = RESERVE_BYTES_MAX.min(disk.total_bytes / 100 * RESERVE_PERCENT);
@@ -61,8 +64,9 @@ impl DataDisk {
     }
 }
 
-/// Explains why the metadata must not grow: `leader` is among the `low` voters, or the other voters
-/// are no majority. Returns `None` if it may grow.
+/// Returns a message that explains why the metadata must not grow, or `None` if it may. It must not
+/// grow if `leader` is among the `low` voters, or if the voters with enough space are not a
+/// majority.
 pub(super) fn shortage(leader: &str, voter_count: usize, low: &[LowDisk<'_>]) -> Option<String> {
     let subject = if low.iter().any(|disk| disk.node == leader) {
         "the metadata leader is"

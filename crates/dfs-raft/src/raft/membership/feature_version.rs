@@ -8,9 +8,9 @@
 //! |---|---|
 //! | a member runs the old release or is unreachable | the version stays; `dfsctl meta status` names the member |
 //! | the leader changes before the new version is committed | the next leader polls all members again |
-//! | a member is downgraded before that | it participates, and the version stays |
-//! | a member is downgraded after that | it stops at the entry that set the version, or when a peer reports it ([`check_peer`]) |
-//! | a node with the old release is added after that | it is rejected ([`check_candidate`]) |
+//! | a member is downgraded before the new version is committed | it participates, and the version stays |
+//! | a member is downgraded after the new version is committed | it stops at the entry that set the version, or when a peer reports the version ([`check_peer`]) |
+//! | a node with the old release is added after the new version is committed | it is rejected ([`check_candidate`]) |
 //! | an older backup is restored | its version applies until the new leader raises it |
 //! | the old release restores a newer backup | the backup is rejected |
 
@@ -19,8 +19,9 @@ use dfs_types::ErrorCode;
 
 use crate::{raft::settings::RaftSettings, store::StoreError};
 
-/// Checks that this node supports the feature version of a peer in the same cluster. If not, it may
-/// be unable even to decode the entry that sets the version.
+/// Checks that this node supports the feature version of a peer in the same cluster. Waiting for
+/// the log entry that sets the version is not enough, because an old release may be unable to
+/// decode that entry.
 pub(crate) fn check_peer(
     settings: &RaftSettings,
     peer: &HandshakeResponse,

@@ -1,4 +1,5 @@
-//! Leader transfer: a pause of milliseconds instead of an election timeout.
+//! Transfers the leadership to another voter. A planned transfer pauses requests for milliseconds,
+//! whereas stopping the leader would pause them for an election timeout.
 //!
 //! openraft performs the transfer (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section
 //! 3.10). This module chooses the target and pauses requests meanwhile, so that clients are
@@ -134,7 +135,8 @@ async fn transfer_to(
         .await
         .map_err(|error| unavailable(error.to_string()))?;
 
-    // Wait for the published leadership, because the paused requests are redirected by it.
+    // Wait for the published `Leadership` and not for openraft's metrics, because the paused
+    // requests use it to redirect their clients to the new leader.
     let mut leadership = consensus.subscribe();
     let elected = leadership.wait_for(|now| {
         now.leader

@@ -54,8 +54,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Adding a member is aborted if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A learner is promoted once it lags by at most this many entries, which replicate within a
-/// heartbeat.
+/// A learner is promoted once it lags by at most this many entries. So few can be replicated within
+/// one heartbeat interval.
 const CATCH_UP_ENTRIES: u64 = 64;
 /// A voter that lags by more entries does not count towards the quorum when a change is validated,
 /// because it may need a whole snapshot before it can acknowledge anything.
@@ -69,7 +69,8 @@ const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the leader checks whether a change has to be completed.
 const COMPLETION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The response stream of the client that adds a member. A slow client misses steps.
+/// Sends progress messages to the client that adds a member. If the client reads them too slowly,
+/// some are dropped.
 pub type ProgressSender = mpsc::Sender<Result<MembershipProgress, tonic::Status>>;
 
 /// This node's view of a member. Only the leader knows the replication progress.
@@ -182,7 +183,8 @@ impl MemberAdmin {
     /// the leader knows about the other voters. Sends no request.
     pub fn disk_shortage(&self) -> Option<String> {
         let membership = self.consensus.membership();
-        // Every mutation asks, so the voters are listed only if a disk is low.
+        // This runs for every mutation, so the set of voters is searched only for a node whose disk
+        // is low.
         let low: Vec<_> = membership
             .nodes()
             .filter_map(|(&id, node)| {
@@ -220,8 +222,8 @@ impl MemberAdmin {
         })
     }
 
-    /// Asks the other voters which storage nodes have reached them. Returns the name and the response
-    /// of each one that responds within a second.
+    /// Asks the other voters which storage nodes have reached them. Returns the name and the
+    /// response of each one that responds within a second.
     pub fn storage_contacts(&self) -> BoxFuture<'_, Vec<(String, Vec<StorageContact>)>> {
         Box::pin(async move {
             let membership = &self.consensus.membership();
@@ -257,7 +259,8 @@ impl MemberAdmin {
         })
     }
 
-    /// Finds the Raft id of the node `name`: in the membership, or else by asking the node at `address`.
+    /// Finds the Raft id of the node `name`: in the membership, or else by asking the node at
+    /// `address`.
     ///
     /// # Errors
     /// This node is not the leader, or no node of that name responds at the address.
@@ -412,9 +415,9 @@ impl MemberAdmin {
         }
     }
 
-    /// Rejects a change unless a quorum of the voters in `after` responds and is up to date. They
-    /// are probed because a change that depends on a node that just died could start but never
-    /// commit. `fresh` has just responded and is not probed.
+    /// Rejects a change unless a quorum of the voters in `after` responds and is up to date. Each
+    /// voter is probed now: if the quorum depended on a node that has just died, the change could
+    /// start but never commit. The node `fresh` has just responded, and is not probed.
     async fn check_quorum(
         &self,
         current: &StoredMembership,
@@ -469,7 +472,8 @@ impl MemberAdmin {
         }
     }
 
-    /// Checks that a node can be added. A learner left by an interrupted change may have data.
+    /// Checks that a node can be added. It must have no data, unless it is a learner that an
+    /// interrupted addition has left behind.
     async fn check_candidate(
         &self,
         current: &StoredMembership,
@@ -641,7 +645,8 @@ impl MemberAdmin {
         loop {
             ticks.tick().await;
             if !self.consensus.is_serving() {
-                // A new cluster starts at version 1, and should have left it when its first client comes.
+                // A new cluster starts at feature version 1. Check more often, so that the version
+                // is raised before the first client arrives.
                 if self.feature_version() < self.local.settings().feature_version_max {
                     ticks.reset_after(POLL_INTERVAL);
                 }
@@ -672,8 +677,10 @@ impl MemberAdmin {
         let mut moved = BTreeMap::new();
         for (&id, node) in membership.nodes() {
             let address = self.peers.advertised_address(id, node);
-            // A member proves its identity with its recorded address. A lagging member could move
-            // again before it learns of this change.
+            // Record a new address only if the member has nearly caught up. A member that moves
+            // proves its identity by knowing the address that the membership has for it (see
+            // `verify_claim`). If a lagging member moved again before it received this change, it
+            // would present an outdated address and be rejected.
             let is_near = id == self.local.id()
                 || self.consensus.matched_index(id) + CATCH_UP_ENTRIES >= self.last_index();
             if address != node.address && is_near {
@@ -693,7 +700,7 @@ impl MemberAdmin {
     /// Does nothing if a member is unreachable, because it may come back with any release.
     ///
     /// # Errors
-    /// Those of a proposal. The version may or may not have been raised.
+    /// The errors of a proposal. The version may or may not have been raised.
     pub(crate) async fn raise_feature_version(&self) -> Result<u32, RpcError> {
         let current = self.feature_version();
         let own_max = self.local.settings().feature_version_max;
@@ -709,8 +716,8 @@ impl MemberAdmin {
             }
             Some(self.peers.probe(*id, node).await?.feature_version_max)
         });
-        // Poll without the lock, which a leader transfer at shutdown needs. The minimum is `None`
-        // if any member is unreachable.
+        // Poll without holding `change_lock`, which would make a leader transfer at shutdown fail.
+        // The minimum is `None` if any member is unreachable.
         let supported = join_all(asked).await.into_iter().min().flatten();
         let Some(version) = supported.filter(|version| *version > current) else {
             return Ok(current);
@@ -738,8 +745,9 @@ impl MemberAdmin {
 /// Returns the joint membership that leads from `current` to `voters`, or `None` if `current`
 /// already ends with these voters.
 ///
-/// openraft would skip this step whenever the old and the new majorities overlap. Taking it always
-/// gives every change the same steps to recover from, whichever release leads after a crash.
+/// A joint membership needs a majority of both the old and the new voters. openraft would skip it
+/// whenever every old majority overlaps every new one. Always using it gives each change the same
+/// steps, so that a leader of any release can complete the change after a crash.
 fn joint_membership(
     current: &StoredMembership,
     voters: &BTreeSet<RaftId>,
@@ -748,7 +756,8 @@ fn joint_membership(
     if last == Some(voters) {
         return Ok(None);
     }
-    // If `current` is joint itself, its older set is left behind. Keeping it would need a third majority.
+    // If `current` is itself joint, drop its older set of voters. Otherwise committing an entry
+    // would need a majority in each of three sets.
     let voter_sets = last.into_iter().chain([voters]).cloned().collect();
     let nodes: BTreeMap<_, _> = current
         .nodes()

@@ -10,10 +10,11 @@
 //! **Consequence.** If a quorum accepted a message that the leader *sent* at time T, no other
 //! leader can be elected before T plus the leader lease, because any two quorums intersect.
 //!
-//! **Why not openraft's lease read.** It relies on the whole leader lease of the leader's own
-//! configuration, measured on a clock that stops while the machine is suspended. The read lease
-//! uses the shortest one that any voter reports, because settings differ during a rolling change.
-//! It is measured on `CLOCK_BOOTTIME`, and the last quarter is a margin for clock drift.
+//! **Why not openraft's lease read.** openraft relies on the full leader lease in the leader's own
+//! settings, and measures it on a clock that stops while the machine is suspended. The read lease
+//! is based on the shortest leader lease that any voter reports, because the nodes' settings differ
+//! while they are changed one by one. It is measured on `CLOCK_BOOTTIME`, and leaves the last
+//! quarter of the leader lease unused as a margin for clock drift.
 //!
 //! **Use.** The leader runs a quorum round, openraft's ReadIndex, every heartbeat interval. A read
 //! first reads the state and then checks the lease: if it still holds, no other leader existed
@@ -24,9 +25,10 @@
 //! **Heartbeats.** The rounds are the only heartbeats. openraft's own timer is disabled, because
 //! its interval doubles as the heartbeat timeout and would limit the round-trip time.
 //!
-//! **Leader transfer.** After a transfer request, voters may vote before the lease expires.
-//! The network layer therefore calls [`ReadLease::revoke`] before it sends any transfer request,
-//! including those that openraft initiates. The lease is never taken again in that term.
+//! **Leader transfer.** Once the leader has requested a transfer, voters may elect the target
+//! before their leader leases expire. The network layer therefore calls [`ReadLease::revoke`]
+//! before it sends any transfer request, including a request that openraft initiates. The read
+//! lease is not renewed again in that term.
 //!
 //! **Stalled disk.** A leader whose log has not been flushed for
 //! [`RaftSettings::disk_stall_timeout`] stops its rounds and proposals, so that the followers elect
@@ -188,7 +190,8 @@ impl ReadLease {
         tokio::time::timeout(own_leader_lease, self.confirm(raft))
             .await
             .map_err(|_| no_quorum())??;
-        // Read the membership again: the quorum may belong to one that took effect during the round.
+        // Read the membership again: the quorum may belong to one that took effect during the
+        // round.
         let (current_vote, current) = self.consensus.leading()?;
         if current_vote != vote {
             return Err(self.consensus.not_leader());
@@ -205,8 +208,8 @@ impl ReadLease {
     async fn confirm(&self, raft: &Raft) -> Result<(), RpcError> {
         let settings = &self.settings;
         let mut confirmed = std::pin::pin!(raft.get_read_linearizer(ReadPolicy::ReadIndex));
-        // Not every heartbeat interval: with a long round trip, the next round would queue behind
-        // the retransmission.
+        // Retransmit less often than every heartbeat interval. Each peer has only one heartbeat in
+        // flight, so with a long round trip the next round would wait behind the retransmission.
         let retransmit = (settings.heartbeat_interval * 3).min(settings.rpc_timeout());
         loop {
             match tokio::time::timeout(retransmit, &mut confirmed).await {
@@ -234,7 +237,9 @@ impl ReadLease {
                 // A new leader cannot serve before a quorum has confirmed it.
                 Ok(()) = leadership.changed() => {}
             }
-            // If this task did not run, the process was paused and the disk is not to blame.
+            // If this task has not run for a long time, the whole process was paused, for example
+            // by SIGSTOP. A write that was pending meanwhile does not show that the disk is
+            // stalled.
             if std::mem::replace(&mut last_run, Instant::now()).elapsed() > stall_timeout / 2 {
                 self.log.reset_stall_timer();
             }

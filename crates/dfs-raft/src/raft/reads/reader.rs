@@ -1,19 +1,21 @@
-//! Reads of the replicated state: linearizable on the leader, or with bounded staleness on any node.
+//! Reads of the replicated state: linearizable on the leader, or with bounded staleness on any
+//! node.
 //!
-//! **Confirmation.** To bound its staleness, a node reads its own clock at time T, and then asks the
-//! leader for a read index: the leader's applied index in a linearizable read. That index covers
-//! every change that was acknowledged before T. Once this node has applied the index, its state is
-//! *fresh as of T*.
+//! **Confirmation.** To bound its staleness, a node reads its own clock at time T, and then asks
+//! the leader for a read index: the leader's applied index in a linearizable read. That index
+//! covers every change that was acknowledged before T. Once this node has applied the index, its
+//! state is *fresh as of T*.
 //!
 //! **Clocks.** T is taken before the request and is only compared with the same clock, so clocks
 //! need no synchronization, and any delay of the request, the response or the entries counts as
 //! staleness. The clock is `CLOCK_BOOTTIME`, which also runs while the machine is suspended.
 //!
-//! **Leaders** obtain the index from themselves. That needs the read lease, so the state of a deposed
-//! or partitioned leader ages like that of a follower.
+//! **Leaders** obtain the index from themselves. That needs the read lease, so the state of a
+//! deposed or partitioned leader ages like that of a follower.
 //!
-//! Every node confirms its state all the time, because clients turn to it exactly when another
-//! node, perhaps the leader, has failed. That takes fewer messages than the Raft heartbeats.
+//! Every node confirms its state continuously instead of on demand. Clients turn to it just when
+//! another node has failed, and if that node was the leader, it is too late to ask. The
+//! confirmations take fewer messages than the Raft heartbeats.
 
 use std::{
     sync::{
@@ -46,7 +48,7 @@ use crate::{
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that a read waits for entries that its client has seen on another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
-/// The age is increased by this fraction, in case the local clock runs slowly.
+/// The measured age of the state is increased by 1/N, in case the local clock runs slowly.
 const DRIFT_MARGIN_DIVISOR: u32 = 16;
 
 /// Serves reads, and tracks the time as of which the local state is known to be fresh.
@@ -189,7 +191,8 @@ impl StateReader {
     }
 }
 
-/// The fault also stops this node, so the client can retry on another one.
+/// Runs `read`, and turns a failure of the store into `Unavailable`. The failure also stops this
+/// node, so the client's retry goes to another node.
 pub(crate) fn catch_store_fault<R>(read: impl FnOnce() -> R) -> Result<R, RpcError> {
     catch_fault(read).map_err(|fault| unavailable(fault.to_string()))
 }

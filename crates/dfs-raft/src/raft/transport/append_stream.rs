@@ -22,7 +22,8 @@ use crate::raft_types::TypeConfig;
 
 /// Maximum number of unacknowledged requests.
 const WINDOW: usize = 16;
-/// The slowest supported link. Each request's timeout is extended by its transmission time.
+/// The throughput of the slowest supported link. Each request's timeout is extended by its
+/// transmission time at this rate.
 const BYTES_PER_MILLISECOND_MIN: u64 = 2 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;

@@ -1,11 +1,16 @@
-//! Checks the identity that peers report against the local membership.
+//! Exchanges handshakes with the other metadata nodes, to find out whether this node must stop, and
+//! whether a member has moved to another address.
+//!
+//! Two nodes have different *histories* if their logs have forked, because one was started from an
+//! old copy of its data. A *witness* is a node that has applied entries which the leader lacks, and
+//! so proves that the leader has the old data. See the module `history`.
 //!
 //! | finding | action |
 //! |---|---|
 //! | the leader no longer lists this node | mark the data directory as removed and stop |
-//! | another process has replaced this node | the same |
-//! | the leader has another history | stop, once it is in safe mode or this node is no witness; the only voter also marks its data directory |
-//! | a peer has applied entries that this leader lacks | record it as a witness |
+//! | another process has replaced this node | mark the data directory as removed and stop |
+//! | the leader has another history | stop, but as a witness only after the leader has entered safe mode; a sole voter also marks its data directory as forked |
+//! | this node leads, and a peer has applied entries that it lacks | record the peer as a witness |
 //! | most peers belong to another cluster, or one is in a later epoch | stop |
 //! | a member's address differs from the membership | use the new address; the leader records it |
 //!
@@ -134,7 +139,8 @@ pub(crate) async fn check_peers(
         {
             // Ask again soon: a node that is still starting does not report its membership yet.
             round.has_fork |= response.members.is_empty();
-            // One of release 0.2.0 does not say whether it is the one in safe mode.
+            // A peer of release 0.2.0 is never a witness, because it does not report whether its
+            // own history is disputed.
             if let Some(side) = their_side.filter(|side| history::may_testify(*side, own_side)) {
                 let witness = history::HistoryWitness {
                     entry: tip,
@@ -143,12 +149,15 @@ pub(crate) async fn check_peers(
                 local.history().record_witness(&response.name, witness);
             }
         }
-        // A node that stopped at once could not tell the leader what it lacks.
+        // A witness keeps running. If it stopped at once, the leader could not learn from its
+        // handshakes that committed entries are missing.
         let is_witness = their_side.is_some_and(|leader| history::may_testify(own_side, leader));
         match fork_index(applied.timeline(), &response.timeline) {
             Ok(None) => check_peer(local, consensus, peers, &applied, address, response).await?,
             Ok(Some(_)) if is_authoritative(response, consensus, &applied) && !is_witness => {
-                // Any other node cannot serve its history alone, and may be needed again.
+                // A sole voter could elect itself after a restart and serve the forked history, so
+                // bar its data directory. A node with other voters cannot do that alone, and its
+                // data may be needed again.
                 if consensus.membership().voter_ids().eq([local.id()]) {
                     local
                         .update_dir(|dir| dir.exclude(Exclusion::Forked))
@@ -262,8 +271,8 @@ async fn check_peer(
         return Err(local.dir().excluded(Exclusion::Removed).into());
     }
     if is_authoritative && !response.duplicate_address.is_empty() {
-        // Otherwise a supervisor would restart this node until it finds the other process briefly
-        // down.
+        // Bar the data directory. Otherwise a service manager would keep restarting this node, and
+        // one day it would find the other process briefly down and take its place.
         local
             .update_dir(|dir| dir.exclude(Exclusion::Removed))
             .await?;
@@ -293,17 +302,18 @@ pub(crate) struct IdentityClaim<'a> {
     pub(crate) incarnation: u64,
     /// The address that the process advertises.
     pub(crate) address: &'a str,
-    /// Its address in its own copy of the membership; empty if it has none.
+    /// The member's address in the process's own copy of the membership; empty if it has none.
     pub(crate) recorded: &'a str,
 }
 
 /// Verifies that a process is the member `id`, and accepts its new address unless the member has
 /// been replaced.
 ///
-/// The process may run on a decommissioned machine that is back with stale data after being
-/// replaced under the same name. Two processes with one Raft id could vote twice in a term. The
-/// claim is therefore accepted only if the process knows the member's current address in the
-/// membership and no other process responds there. If one does, its address is returned.
+/// The process may run on a decommissioned machine that is back with stale data, after another
+/// machine has replaced it under the same name. Two processes with one Raft id could vote twice in
+/// a term. The new address is therefore accepted only if the process knows the address that the
+/// membership currently has for the member, and no other process responds at that address. If
+/// another process does respond there, that address is returned.
 pub(crate) async fn verify_claim(
     local: &LocalNode,
     peers: &Peers,
@@ -340,7 +350,8 @@ pub(crate) async fn verify_claim(
         is_other && is_ours && response.raft_id == id && response.name == node.name
     });
     if !has_duplicate && recorded == node.address {
-        // Probe the new address first: an unreachable one would cut the member off.
+        // Probe the new address before using it. If it is unreachable, this node would lose contact
+        // with the member.
         let response = peers.at(address).handshake(probe(), PROBE_TIMEOUT).await;
         if response.is_ok_and(|response| response.incarnation == incarnation) {
             peers.record_address(id, node, address);

@@ -5,7 +5,8 @@ use std::{collections::VecDeque, time::Duration};
 /// Consecutive samples needed to change state, so that a short pause is not reported.
 const SAMPLES: u32 = 10;
 
-/// Samples behind [`LatencyMonitor::sustained_round_trip`]. They span several seconds.
+/// Number of samples from which [`LatencyMonitor::sustained_round_trip`] is computed. They span
+/// several seconds.
 const WINDOW: usize = 50;
 
 /// Classification of the recent round-trip times.
@@ -13,7 +14,7 @@ const WINDOW: usize = 50;
 pub(crate) enum Latency {
     #[default]
     Normal,
-    /// At least half of the limit.
+    /// Round trips take at least half of the time at which the cluster stops working reliably.
     High,
 }
 

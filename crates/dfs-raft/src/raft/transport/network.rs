@@ -113,7 +113,8 @@ impl PeerClient {
             .unwrap_or_else(|| peers.get(self.target, &self.node))
     }
 
-    /// Makes a unary call. openraft awaits it beyond its own timeout, so it needs one of its own.
+    /// Makes a unary call with a timeout. openraft keeps waiting for the call after its own timeout
+    /// has passed, so the call would otherwise hang.
     async fn call<Q: Serialize, R: DeserializeOwned>(
         &self,
         rpc: UnaryRpc,
@@ -162,7 +163,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     return Ok(futures::stream::empty().boxed());
                 };
                 // openraft neither purges entries that a stream still needs nor switches to a
-                // snapshot until the stream fails. An open stream is ended, and fails when reopened.
+                // snapshot until the stream fails. When the peer needs a snapshot, `take_while`
+                // below ends the open stream, and this check fails the stream that openraft opens
+                // next.
                 let log = self.network.log.clone();
                 if needs_snapshot(&log, &first) {
                     let message =
@@ -238,9 +241,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Whether the peer needs a snapshot instead of `request`. Either the request is empty because the
-/// log cannot provide the next entry, or its entries are to be purged: a follower that is slower than
-/// the load would otherwise make the log grow without limit.
+/// Whether the peer needs a snapshot instead of `request`. There are two cases. The request is
+/// empty because the next entry cannot be read from the log. Or its entries are due to be purged:
+/// if the leader kept sending them, a follower that cannot keep up with the load would make the log
+/// grow without limit.
 fn needs_snapshot(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let last_unavailable = if request.entries.is_empty() {
         log.unreadable_index()
@@ -252,11 +256,11 @@ fn needs_snapshot(log: &LogStore, request: &AppendEntriesRequest<TypeConfig>) ->
 
 /// Whether `request`, which is not the first of its stream, only announces a new commit index.
 ///
-/// openraft produces one whenever an entry is committed and no further one is waiting, which doubles
-/// the messages, system calls and wake-ups of a change. It is not sent: the next entry or heartbeat
-/// carries the same index. No client waits for a follower to apply an entry, except in a follower read,
-/// where the delay counts as staleness. openraft matches responses to requests by their log ids, so it
-/// does not miss the response.
+/// openraft produces such a request whenever an entry is committed and no further entry is waiting.
+/// That would double the messages, system calls and wake-ups for each change, so the request is
+/// dropped. The next entry or heartbeat carries the same commit index. Only a follower read can
+/// notice the delay, and there it counts towards the staleness bound. openraft matches responses to
+/// requests by their log ids, so it does not wait for a response to the dropped request.
 fn is_commit_notice(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     request.entries.is_empty()
 }

@@ -181,8 +181,8 @@ impl Peer {
         self.state.lock().snapshots
     }
 
-    /// How often the leader has purged entries that the peer needed, for lack of memory or disk space,
-    /// since the peer last caught up.
+    /// How often the leader has purged entries that the peer needed, for lack of memory or disk
+    /// space, since the peer last caught up.
     pub(crate) fn log_overruns(&self) -> u64 {
         self.state.lock().log_overruns
     }
@@ -200,7 +200,8 @@ impl Peer {
         self.state.lock().log_overruns = 0;
     }
 
-    /// The envelope of a message to this peer.
+    /// Wraps `payload` in a request to this peer, with the fields that let the peer check that both
+    /// nodes belong to the same cluster and have the same log history.
     pub(crate) fn request(&self, payload: Bytes) -> RaftRequest {
         RaftRequest {
             wire_version: WIRE_VERSION,
@@ -236,7 +237,7 @@ impl Peer {
         if matches!(rpc, UnaryRpc::Heartbeat) {
             self.state.lock().low_disk_free_bytes = response.low_disk_free_bytes;
         }
-        // The other calls include a disk flush.
+        // Only these two calls measure the network. The other calls can include a disk flush.
         if matches!(rpc, UnaryRpc::Heartbeat | UnaryRpc::PreVote) {
             self.record_round_trip(start.elapsed());
         }
@@ -280,8 +281,8 @@ impl Peer {
     }
 
     /// Sends the parts of a snapshot whose last entry is `index`; the first part must carry
-    /// [`Peer::request`]. It has no timeout, because a large state may take hours. The caller detects
-    /// stalls.
+    /// [`Peer::request`]. It has no timeout, because a large state may take hours. The caller
+    /// detects stalls.
     pub(crate) async fn install(
         &self,
         parts: impl Stream<Item = SnapshotPart> + Send + 'static,
@@ -319,8 +320,10 @@ impl Peer {
         })
     }
 
-    /// Records the leader lease that a response grants. This must precede passing the response to
-    /// openraft, so that a quorum round never relies on one of unknown length.
+    /// Records the duration of the leader lease in a response: how long the peer promises not to
+    /// vote for another node. Call this before passing the response to openraft. Otherwise the
+    /// leader could renew its read lease on the strength of a promise whose duration it does not
+    /// know yet.
     pub(super) fn record_leader_lease(&self, response: &RaftResponse) {
         self.state.lock().leader_lease = Some(Duration::from_millis(response.leader_lease_ms));
     }

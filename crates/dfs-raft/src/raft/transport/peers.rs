@@ -92,8 +92,8 @@ impl Peers {
         }
     }
 
-    /// Like [`Peers::member`], but looks the entry up. Uses the configured peers for a node that
-    /// this node's membership does not list yet.
+    /// Like [`Peers::member`], but finds the node in the membership itself. Uses the configured
+    /// peers for a node that the local membership does not list yet.
     pub(crate) fn find_member(&self, id: RaftId) -> Member {
         if let Some(node) = self.consensus.membership().get_node(&id) {
             return self.member(id, node);
@@ -186,7 +186,8 @@ impl Peers {
         }
     }
 
-    /// Like [`Peers::get`], but looks the entry up. Returns `None` if `id` is not a member.
+    /// Like [`Peers::get`], but finds the node in the membership itself. Returns `None` if `id` is
+    /// not a member.
     pub(crate) fn find(&self, id: RaftId) -> Option<Arc<Peer>> {
         Some(self.get(id, self.consensus.membership().get_node(&id)?))
     }
@@ -261,7 +262,8 @@ impl Peers {
             (!is_me).then_some((address, response))
         });
         let responses: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        // A follower's list may be stale, but it leads to a node with a newer one.
+        // A follower's list of members may be stale, but the next round then reaches those members,
+        // which may have a newer list.
         let named = responses.iter().flat_map(|(_, response)| &response.members);
         self.add_addresses(
             named
@@ -294,8 +296,8 @@ impl Peers {
         });
     }
 
-    /// Makes the module `identity` check the peers now, because a peer has sent the notification of
-    /// [`Peers::notify_removed`], or has another history.
+    /// Makes the module `identity` check the peers now. This is called when a peer has sent the
+    /// notification of [`Peers::notify_removed`], or when a handshake comes from an unknown member.
     pub(crate) fn request_check(&self) {
         self.check_requested.notify_one();
     }

@@ -35,7 +35,7 @@ use crate::{
     },
 };
 
-/// Parts read ahead of the network.
+/// Number of messages that the sender reads from its store before the network can take them.
 const QUEUE_PARTS: usize = 2;
 /// Timeout for sending or receiving one part. The receiver syncs its file between some parts.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,9 +43,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// flight and finish a checkpoint, none of which depends on the size of the state.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long snapshots are rejected without being received after one could not be stored or read.
-/// The time starts short, because the cause may be transient and the group lacks a member meanwhile,
-/// and doubles with each failure.
+/// After this node has failed to store or decode a snapshot, it rejects further snapshots for this
+/// long without receiving them. The first pause is short, because the cause may be transient and
+/// the group lacks a member meanwhile. It doubles with each failure.
 pub(crate) const REJECTION_TTL_FIRST: Duration = Duration::from_secs(4);
 const REJECTION_TTL_MAX: Duration = Duration::from_secs(60);
 
@@ -94,7 +94,8 @@ pub(crate) async fn send(
     decode(&response.payload)
 }
 
-/// Returns early if the call has ended; its response then carries the cause.
+/// Reads `checkpoint` and sends it to `parts`, after `header`. Returns `Ok` early if the RPC has
+/// ended; the response of the RPC then carries the cause.
 async fn feed(
     header: RaftRequest,
     checkpoint: Checkpoint,
@@ -105,7 +106,8 @@ async fn feed(
         header: Some(header),
         data: Bytes::new(),
     };
-    // The queue drains once there is a connection. Retries to a peer that is down read nothing.
+    // The queue becomes empty only when there is a connection. Wait for that before reading the
+    // store, so that the frequent retries to a peer that is down cause no disk reads.
     let connected =
         async { parts.send(first).await.is_ok() && parts.reserve_many(QUEUE_PARTS).await.is_ok() };
     if !timeout(STALL_TIMEOUT, connected).await.map_err(stalled)? {
@@ -141,7 +143,8 @@ async fn next_block(
     run_blocking(move || Ok(encoder.next().transpose()?.map(|block| (block, encoder)))).await
 }
 
-/// A fault of the local store also stops this node, so another member takes over.
+/// Returns a retryable error. A failure of the local store also stops this node, so the retry goes
+/// to another member.
 fn unreadable(error: StoreError) -> RpcError {
     unavailable(error.to_string())
 }
@@ -169,7 +172,8 @@ fn check_reaches(header: &CheckpointHeader, index_min: Option<u64>) -> Result<()
     Ok(())
 }
 
-/// Copies the state of `peer`, which must include the entry `index_min`, to the received file.
+/// Copies the state of `peer`, which must include the entry `index_min`, to the file
+/// `state.received` in `dir`.
 pub(crate) async fn fetch(
     peer: &Peer,
     dir: &StoreDir,
@@ -191,8 +195,9 @@ async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<SnapshotPart, 
     next?.ok_or_else(|| unavailable("the snapshot stream ended early"))
 }
 
-/// Loads the record stream in `parts` into the received file. The state is checked here, because it
-/// may come from a newer version and a failure during installation would stop the node.
+/// Loads the record stream in `parts` into the file `state.received`. The state is checked here,
+/// before openraft installs it: it may come from a newer release, and a failure during the
+/// installation would stop the node.
 async fn load(
     dir: &StoreDir,
     permit: LoadPermit,
@@ -280,7 +285,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Prevents the leader from resending a snapshot that does not fit in a tight loop.
+    /// Starts a period in which snapshots are rejected at once. Otherwise the leader would send a
+    /// snapshot that does not fit on the disk again and again.
     fn record_rejection(&self, free_bytes: u64, error: &RpcError) {
         // Other errors are transport failures.
         if matches!(error.code, ErrorCode::Io | ErrorCode::Incompatible) {

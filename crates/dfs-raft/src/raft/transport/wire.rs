@@ -1,4 +1,5 @@
-//! The Raft payloads whose frozen encoding differs from that of openraft's own types.
+//! The Raft messages for which dfs has its own types. Their encoding must stay compatible with
+//! earlier releases, and openraft's types encode differently.
 //!
 //! postcard encodes fields and variants by position, so the order in these types must not change.
 //! The test `frozen_schema` has the bytes of all payloads.
@@ -31,11 +32,12 @@ impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
 
 impl From<WireVoteRequest> for VoteRequest<TypeConfig> {
     fn from(request: WireVoteRequest) -> Self {
-        // A transfer overrides only the leader lease of the leader that began it. Otherwise a
-        // delayed request could depose a later leader while that one still serves reads. The
-        // message does not name the leader, but the candidate's log does: every leader appends an
-        // entry when it is elected, and the target of a transfer campaigns only if it still
-        // follows that leader and has its whole log.
+        // In a leader transfer, voters may vote although they have promised the leader not to (the
+        // leader lease). That exception must apply only to the leader that began the transfer.
+        // Otherwise a delayed request could depose a later leader while it still serves reads. The
+        // message does not name the leader, but `last_log_id` does: every leader appends an entry
+        // when it is elected, and the target of a transfer campaigns only if it still follows that
+        // leader and has its whole log.
         let leadership_transfer_from = request
             .last_log_id
             .filter(|_| request.is_leader_transfer)
@@ -52,7 +54,8 @@ impl From<WireVoteRequest> for VoteRequest<TypeConfig> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HeartbeatResponse {
     Success,
-    /// Never sent, because a heartbeat has no entries. It keeps the later variants in position.
+    /// Never sent, because a heartbeat has no entries. Removing the variant would change the
+    /// encoding of the later variants.
     PartialSuccess,
     /// The follower's log lacks the `prev_log_id` of the request.
     Conflict,

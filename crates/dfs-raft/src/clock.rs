@@ -1,23 +1,29 @@
-//! Cluster time: the median clock of the nodes, made strictly monotonic across leaders.
+//! Cluster time, with which the leader stamps log entries. It follows the *median clock*, which is
+//! the median of the wall clocks of the cluster's nodes, but it never goes back, even when the
+//! leader changes.
 //!
-//! If the median clock is behind the timestamp of the last entry, cluster time advances from that
-//! timestamp at half speed until the median clock catches up. Ages measured in cluster time (of
-//! garbage and trash entries) therefore grow under every leader, and an error eventually disappears.
+//! If the median clock is behind the timestamp of the last log entry, cluster time *slews*: it
+//! advances from that timestamp at half speed until the median clock catches up. If it stood still
+//! instead, garbage and trash entries would stop aging. At full speed, it would stay ahead of the
+//! median clock forever.
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Clocks that differ by at most this many nanoseconds agree. Readings are delayed in transit.
+/// Two clocks count as agreeing if they differ by at most this many nanoseconds. The tolerance
+/// allows for the delay with which the reading of another node's clock arrives.
 pub const CLOCK_TOLERANCE_NS: i64 = 10_000_000_000;
-/// A running leader writes an entry every day, for the next capability key.
+/// The longest plausible time since the last log entry, in nanoseconds. A running leader writes an
+/// entry at least once a day, when it creates the next key for signing chunk capabilities.
 const LOG_SILENCE_MAX_NS: i64 = 2 * 24 * 3600 * 1_000_000_000;
 
 /// Returns this node's estimate of the median clock, or `None` if it has none yet. All times are
 /// nanoseconds since the Unix epoch.
 ///
-/// The local wall clock `wall_ns` is the most precise estimate, as long as it agrees with the
-/// `synchronized_ns` that the other nodes have confirmed. Until they have, it must at least fit the
-/// time of the last log entry, `last_ns`, which is 0 in a new cluster.
+/// `synchronized_ns` is the median clock as it was last synchronized with the other nodes. The
+/// local wall clock `wall_ns` is more precise, so it is returned if the two agree. Before the first
+/// synchronization, `wall_ns` is returned only if it is plausible, given the time `last_ns` of the
+/// last log entry. `last_ns` is 0 in a new cluster.
 pub(crate) fn estimate_median_ns(
     wall_ns: i64,
     synchronized_ns: Option<i64>,
@@ -39,7 +45,8 @@ pub(crate) fn estimate_median_ns(
 /// One node's source of cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
-    /// Start of slewing and the cluster time at that instant. Set while the wall clock is behind.
+    /// The instant at which slewing began, and the cluster time at that instant. Set while the
+    /// median clock is behind cluster time.
     slew_origin: Mutex<Option<(Instant, i64)>>,
     /// Offset that a test has added to the wall clock.
     #[cfg(any(test, feature = "test-support"))]
@@ -47,8 +54,9 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The cluster time in nanoseconds since the Unix epoch, at least `last_ns`. While the median
-    /// clock is unknown, it continues from `last_ns`, because a step forward cannot be undone.
+    /// Returns the cluster time in nanoseconds since the Unix epoch, which is at least `last_ns`,
+    /// the time of the last log entry. While the median clock is unknown, time slews from
+    /// `last_ns`. The local clock may be far ahead, and cluster time could never go back from it.
     pub(crate) fn now_ns(&self, median_ns: Option<i64>, last_ns: i64) -> i64 {
         let wall_ns = median_ns.unwrap_or(0);
         #[cfg(any(test, feature = "test-support"))]

@@ -15,7 +15,7 @@
 //! | `wal` | the Raft log and the vote, in append-only segment files |
 //! | `store` | the applied state, its checkpoints in redb, and Raft snapshots |
 //! | `raft_types` | the types with which openraft is instantiated |
-//! | `timeline`, `clock` | the identity of the history, which tells it from its forks; cluster time |
+//! | `timeline`, `clock` | which process proposed which log entries, to detect a forked log; the timestamps of entries |
 //!
 //! # Keeping openraft in this crate
 //!

@@ -50,7 +50,8 @@ impl SharedBatch {
         self.0.len()
     }
 
-    /// Returns `LogBatch.proposer` without decoding the commands.
+    /// Returns `LogBatch.proposer`, the random id of the process that proposed the batch, without
+    /// decoding the commands.
     pub(crate) fn proposer(&self) -> Result<u64, DecodeError> {
         #[derive(prost::Message)]
         struct Stamp {

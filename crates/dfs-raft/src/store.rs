@@ -67,7 +67,8 @@ pub enum StoreError {
         /// The cause.
         reason: String,
     },
-    /// The log ends before its durable watermark.
+    /// The log ends before its durable watermark, a separate file that records how far the log had
+    /// been flushed.
     #[error(
         "the log in {path} has lost changes that this node had acknowledged: {lost}. Move the whole data directory away and start this node \
          again: it then copies its data from the other metadata nodes. Only if none of them has the data: remove {mark} to continue without the lost changes"

@@ -1,4 +1,5 @@
-//! The identity of the metadata history.
+//! Detects that the Raft logs of two nodes have forked. The *timeline* of a node records which
+//! process has proposed each of the entries that the node has applied.
 //!
 //! A node that starts from an old disk image can continue the log from there. The two histories
 //! then use the same terms and indexes for different entries, so Raft cannot tell them apart. Every
@@ -10,7 +11,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Number of remembered runs, which is about the number of leader changes.
+/// Number of [`ProposerRun`]s that a timeline remembers. A new run begins with about every change
+/// of the leader.
 const RUNS_MAX: usize = 256;
 /// Number of runs in [`Timeline::recent`].
 const RECENT_RUNS: usize = 8;
@@ -111,7 +113,8 @@ impl Timeline {
         self.earlier.iter().chain(&self.latest)
     }
 
-    /// Checks both ends of each run, up to the last index that `other` has applied.
+    /// Returns the first index that has a different proposer in `other`. Checks both ends of each
+    /// run, up to the last index that `other` has applied.
     fn first_missing_in(&self, other: &Self) -> Option<u64> {
         let end = other.tip()?.index;
         self.runs()

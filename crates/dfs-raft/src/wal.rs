@@ -15,9 +15,9 @@
 //!
 //! In a sealed segment, a checksum mismatch is corruption and the log is rejected. In the active
 //! segment it marks the end of the log, because a crash may have torn the last write. The torn tail
-//! is truncated before the first new write, but only after the durable watermark has shown that it
-//! was never acknowledged. The module `repair` rewrites a rejected log if the snapshot covers the
-//! damage.
+//! is truncated before the first new write. Before that, the module `watermark`, which records in a
+//! separate file how far the log was flushed, confirms that the tail was never acknowledged. The
+//! module `repair` rewrites a rejected log if the Raft snapshot covers the damaged entries.
 //!
 //! Only the writer thread modifies the log. Any thread may read.
 
@@ -58,7 +58,8 @@ use crate::{
 /// Segment size in bytes. Bounds the space held by purged entries and the size of one read at
 /// startup.
 pub(crate) const SEGMENT_BYTES: u64 = 16 << 20;
-/// Number of bytes zero-filled at a time. This makes about one in a few thousand flushes slow.
+/// Number of bytes zero-filled at a time. The flush that follows must also commit the new file
+/// size, so about one in a few thousand flushes is slow.
 const FILL_BYTES: usize = 512 << 10;
 
 /// Largest valid log index. No cluster reaches it, and arithmetic on smaller ones cannot overflow.
@@ -93,7 +94,7 @@ struct RecordLocation {
     segment: u64,
     offset: u64,
     length: u32,
-    /// The salt of the segment.
+    /// The segment's random salt, which is part of the checksum of each record.
     salt: u32,
 }
 
@@ -306,9 +307,9 @@ impl Wal {
         let create_result = atomic_file::write_tmp(&path, &bytes)
             .and_then(|tmp| atomic_file::rename_with_failpoint(Failpoint::LogRenamed, &tmp, &path));
         match create_result {
-            // Keep growing the current segment: a full disk only matters when an entry does not
-            // fit. But once the next segment has its final name, the current one must not be
-            // written again.
+            // Keep appending to the current segment: a full disk only matters when an entry does
+            // not fit. That is not allowed once the next segment has its final name. The current
+            // segment then counts as sealed, and a torn write in it would be taken for corruption.
             Err(error) if atomic_file::is_full(&error) && !path.try_exists()? => {
                 tracing::warn!(path = %path.display(), %error, "cannot create the next log segment: the disk is full");
                 return Ok(());
@@ -404,7 +405,7 @@ impl ActiveSegment {
             let zeros = vec![0; FILL_BYTES.min(remaining_bytes)];
             match self.file.write_all_at(&zeros, self.end) {
                 Ok(()) => self.file_len += zeros.len() as u64,
-                // The records themselves fit.
+                // The records have been written, and the zeros are only an optimization.
                 Err(error) if atomic_file::is_full(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -597,9 +598,9 @@ impl<'a> Replay<'a> {
             tracing::info!(path = %path.display(), byte = end, "the last write to the log was torn");
         }
         if is_last {
-            // A killed process may have written this without syncing, or its sync failed. After a
-            // failed sync the kernel marks the pages clean, so rewrite them before treating them as
-            // flushed.
+            // A killed process may have written these records without syncing them, or its sync may
+            // have failed. After a failed sync the kernel marks the pages clean, so another sync
+            // alone would do nothing. Write the records again before treating them as flushed.
             file.write_all_at(&bytes[..end], 0)
                 .and_then(|()| file.sync_data())
                 .map_err(StoreError::io(&path))?;
@@ -664,7 +665,8 @@ fn path_of(root: &Path, number: u64) -> PathBuf {
     root.join(format!("{PREFIX}{number:010}"))
 }
 
-/// Quarantines the segments of a partly unreadable log for inspection.
+/// Renames the segments of a partly unreadable log to `*.damaged`, so that they are kept for
+/// inspection.
 pub(crate) fn quarantine(root: &Path) -> Result<(), StoreError> {
     for number in segment_numbers(root)? {
         let path = path_of(root, number);

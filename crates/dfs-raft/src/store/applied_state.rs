@@ -25,14 +25,15 @@ const INLINE_ENTRIES_MAX: usize = 16;
 /// More commands than this are applied on the blocking pool.
 const INLINE_COMMANDS_MAX: usize = 1024;
 
-/// The position of a state in the log. It is committed together with the records.
+/// The position of a state in the Raft log. A checkpoint writes it to the store in the same
+/// transaction as the state's records.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub(crate) struct CheckpointHeader {
     /// Last log id and membership.
     pub(crate) meta: SnapshotMeta,
     /// Timestamp of the last batch, in nanoseconds since the Unix epoch.
     pub(crate) now_ns: i64,
-    /// The proposers of the entries.
+    /// Which process has proposed each range of the applied entries.
     pub(crate) timeline: Timeline,
 }
 
@@ -142,7 +143,8 @@ impl DecodedEntry {
 }
 
 impl AppliedState {
-    /// Loads the resident part of the state from `view`. Blocks on the disk.
+    /// Opens the state in `view`. This loads the part of the state that always stays in memory; the
+    /// other records are read on demand. Blocks on the disk.
     pub(crate) fn open(
         view: Arc<dyn StoreView>,
         header: CheckpointHeader,
@@ -238,7 +240,8 @@ impl AppliedState {
     }
 
     /// Removes entries from the front of `entries` and applies them: at least one, and then more
-    /// until the overlay has `overlay_bytes_max` bytes. Returns the resulting state.
+    /// until the overlay has `overlay_bytes_max` bytes. The overlay holds the changes in memory
+    /// until a checkpoint writes them to the store. Returns the resulting state.
     ///
     /// # Errors
     /// The store cannot be read.

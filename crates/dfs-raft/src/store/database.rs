@@ -1,6 +1,7 @@
 //! The metadata store: the tables of the state machine in one redb file (ADR 0025).
 //!
-//! `MetaDatabase` commits batches to a [`dfs_redb`] database, and publishes a view of each commit.
+//! `MetaDatabase` writes batches of changes to a [`dfs_redb`] database, each in one transaction.
+//! After each such commit, it opens a read-only view for the readers of the state.
 
 mod loader;
 mod view;
@@ -125,7 +126,8 @@ impl MetaDatabase {
     ///
     /// # Errors
     /// After [`DatabaseError::DiskFull`], reads still work, and the call can be repeated with the
-    /// same batch or a superset. All other errors are latched as the [`MetaDatabase::fault`].
+    /// same batch or a superset. Any other error makes the store unusable, and is published through
+    /// [`MetaDatabase::fault`].
     pub(crate) fn commit(&self, batch: &WriteBatch, header: &[u8]) -> Result<(), DatabaseError> {
         self.commit_changes(batch.iter(), header)
     }
@@ -151,7 +153,8 @@ impl MetaDatabase {
         self.database.pages().subscribe_to_fault()
     }
 
-    /// Whether reads have recently found pages neither in the cache nor in that of the kernel.
+    /// Whether a recent read has had to wait for the disk, because its page was neither in redb's
+    /// cache nor in the kernel's page cache.
     pub(crate) fn is_cold(&self) -> bool {
         self.database.pages().has_read_disk_within(COLD_PERIOD)
     }
@@ -194,8 +197,8 @@ fn write_changes<'a>(
 /// Writes one record. If its key is new, also consumes and writes the following records that belong
 /// between the same two existing keys.
 ///
-/// A cursor packs such a run into full leaves. Single inserts would split every leaf in the middle
-/// and leave it half empty, except at the end of the table.
+/// A cursor packs such a run into full B-tree leaves. Single inserts would split every leaf in the
+/// middle and leave it half empty, except at the end of the table.
 fn write_run<'a>(
     table: &mut redb::Table<'_, Bytes, Bytes>,
     id: TableId,

@@ -6,9 +6,9 @@
 //!
 //! A store is replaced only by renaming a complete file over it, so readers of the old file are not
 //! affected. A Raft snapshot is made durable as `state.received` before openraft sees it, because
-//! openraft purges the log without waiting for the installation. It cannot replace the store at that
-//! point, because openraft may also decide to ignore it. At startup, the newer of the two files is
-//! used, which is always safe because a snapshot contains only committed entries.
+//! openraft purges the log without waiting for the installation. The snapshot cannot replace
+//! `state.redb` yet, because openraft may still decide to ignore it. At startup, the newer of these
+//! two files is used, which is always safe because a snapshot contains only committed entries.
 //!
 //! All functions block on the disk unless noted otherwise.
 
@@ -70,13 +70,13 @@ impl Checkpoint {
         })
     }
 
-    /// Loads the resident part of the state.
+    /// Opens the state, and loads the part of it that always stays in memory.
     pub(crate) fn load(&self) -> Result<AppliedState, StoreFault> {
         AppliedState::open(self.view.clone(), self.header.clone())
     }
 }
 
-/// A store whose resident state has been loaded.
+/// An open store, with the state that it contains.
 pub(crate) struct OpenedStore {
     pub(crate) checkpoint: Checkpoint,
     pub(crate) state: AppliedState,
@@ -89,7 +89,7 @@ impl OpenedStore {
     }
 }
 
-/// The exclusive right to use the temporary and the received file.
+/// The exclusive right to use the files `state.tmp` and `state.received`.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadPermit {
     _permit: Arc<OwnedSemaphorePermit>,
@@ -242,7 +242,8 @@ impl StoreDir {
         incoming.finish(header)
     }
 
-    /// Makes `staged` survive a restart, at which it replaces the store if it is newer.
+    /// Renames `staged` to `state.received`. If the node restarts before installing that file, it
+    /// replaces the store at startup, provided that it is newer.
     pub(crate) fn adopt(&self, staged: StagedStore) -> Result<LoadPermit, StoreError> {
         let file = staged.close();
         self.rename(TEMPORARY, RECEIVED)?;
@@ -281,7 +282,9 @@ impl StoreDir {
     }
 }
 
-/// Must precede the loading of the state, to which the records of a later release look damaged.
+/// Fails if the store uses a feature version above `known`. Call this before loading the state.
+/// Otherwise the records of a later release would fail to decode, and the store would be taken for
+/// damaged.
 fn check_feature_version(database: &MetaDatabase, known: u32) -> Result<(), StoreError> {
     let found = MetaState::stored_feature_version(database.view())?;
     if found > known {

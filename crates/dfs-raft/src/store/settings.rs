@@ -7,7 +7,8 @@ use std::time::Duration;
 pub struct StoreSettings {
     /// Size of the page cache in bytes.
     pub cache_bytes: usize,
-    /// Size of the overlay in bytes at which a checkpoint starts. A second overlay of this size
+    /// Size in bytes of the overlay at which a checkpoint starts. The overlay holds the applied
+    /// changes in memory until a checkpoint writes them to the store. A second overlay of this size
     /// fills while the first is written.
     pub overlay_bytes_max: usize,
     /// Longest time between checkpoints while entries are applied.

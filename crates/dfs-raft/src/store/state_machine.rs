@@ -3,15 +3,17 @@
 //! **Reads.** The published state is immutable. A reader takes a reference to it and holds no lock
 //! while it reads, so entries may be applied in the meantime.
 //!
-//! **Writes.** Apply, the two ends of a checkpoint and the installation of a snapshot each take the
-//! writer lock, change a constant-time clone of the state, and publish the clone. Few cheap entries
-//! are applied on the runtime thread. Others go to the blocking pool; otherwise this node would be
-//! unresponsive, and the others would elect a new leader that has to apply the same entries.
+//! **Writes.** Applying entries, beginning or finishing a checkpoint, and installing a snapshot
+//! each take the writer lock, change a clone of the state, and publish the clone. Cloning takes
+//! constant time. A small number of cheap entries is applied on the runtime thread, and anything
+//! more on the blocking pool. Otherwise this node would stop responding, and the other nodes would
+//! elect a new leader that has to apply the same entries.
 //!
-//! **Checkpoints.** [`StateMachine::run_checkpoints`] commits the overlay to the store while apply
-//! fills the next overlay, and apply waits when that one is full too. The task is independent of
-//! openraft, whose state machine worker may be the one that waits. A Raft snapshot is the latest
-//! checkpoint, so the log is purged only up to a durable state.
+//! **Checkpoints.** Applied changes collect in memory, in the *overlay*. A checkpoint writes the
+//! overlay to the store, while further changes go to a second overlay. If the second overlay fills
+//! up too, applying waits. [`StateMachine::run_checkpoints`] is a separate task, because openraft's
+//! own worker may be the one that is waiting. A Raft snapshot is simply the latest checkpoint, so
+//! the log is purged only up to a durable state.
 //!
 //! Locks are taken in the order `file_lock`, `writer_lock`, `published`.
 
@@ -76,12 +78,13 @@ pub struct StoreStats {
     pub stall_time: Duration,
 }
 
-/// Learns of changes right after they are published, and before their commands get a response. It
-/// runs in the apply loop, and so must not wait.
+/// Is told about changes right after they become visible to readers, and before their commands get
+/// a response. It is called by the loop that applies entries, so it must not block.
 pub trait ChangeObserver: Send + Sync {
     /// Reports changes, each with the session that has made it.
     fn changed(&self, changes: Vec<(Option<SessionId>, Invalidation)>);
-    /// Reports that the attributes of a whole tree have changed, which no invalidation describes.
+    /// Reports that a change of subvolume policy may have changed the attributes of every inode in
+    /// a directory tree. No `Invalidation` describes such a change.
     fn all_changed(&self);
 }
 
@@ -100,8 +103,8 @@ pub(crate) enum SnapshotData {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CheckpointerState {
     Running,
-    /// The last checkpoint did not fit. Apply continues, because the log may still have space, and
-    /// the node stops when the log is full.
+    /// The last checkpoint failed because the disk is full. Entries are still applied, because
+    /// writes to the log may still succeed. The node stops when they fail too.
     DiskFull,
     Stopped,
 }
@@ -124,7 +127,8 @@ struct StateMachineInner {
     /// The latest durable state.
     checkpoint: Mutex<Checkpoint>,
     checkpoint_requested: Notify,
-    /// Also signals the start and the end of each checkpoint.
+    /// The state of the checkpoint task. Subscribers are also woken at the start and the end of
+    /// each checkpoint.
     checkpointer: watch::Sender<CheckpointerState>,
     /// Only the cumulative fields are maintained here.
     stats: Mutex<StoreStats>,
@@ -162,7 +166,8 @@ impl StateMachine {
         self.shared.published.lock().clone()
     }
 
-    /// Runs `f` on the current state. A store fault unwinds.
+    /// Runs `f` on the current state. If the store cannot be read, the call unwinds as in a panic,
+    /// up to the nearest `catch_fault`.
     pub(crate) fn read_local<R>(&self, f: impl FnOnce(&MetaState) -> R) -> R {
         f(self.published().state())
     }
@@ -220,7 +225,8 @@ impl StateMachine {
         self.shared.checkpoint.lock().header.meta.last_log_id
     }
 
-    /// Replaces the published state, and returns the previous one. The caller holds the writer lock.
+    /// Replaces the published state, and returns the previous one. The caller holds the writer
+    /// lock.
     fn publish(&self, state: AppliedState) -> Arc<AppliedState> {
         let last_event = state.state().cluster().events().last_seq();
         let previous = std::mem::replace(&mut *self.shared.published.lock(), Arc::new(state));
@@ -275,7 +281,8 @@ impl StateMachine {
             let mut moved = std::mem::take(entries);
             let (applied, rest) = run_blocking(move || {
                 let (mut next, output) = current.apply(&mut moved, overlay_bytes_max)?;
-                // Too many changes to merge while readers wait.
+                // Merge these many changes into the overlay now. The merge below would do it under
+                // the lock that readers need.
                 next.merge_last_batch();
                 Ok(((next, output), moved))
             })
@@ -294,7 +301,8 @@ impl StateMachine {
         let has_new_policy =
             next.state().namespace().subvolumes().policy_generation() != policy_generation;
         drop(self.publish(next));
-        // Usually nobody has the previous state now, so the overlay is changed in place instead of being copied.
+        // Merge the new changes into the overlay. Usually no reader holds the previous state any
+        // more, so the overlay is changed in place instead of being copied.
         Arc::make_mut(&mut self.shared.published.lock()).merge_last_batch();
         let observer = self.shared.observer.lock().as_ref().and_then(Weak::upgrade);
         if let Some(observer) = observer {
@@ -374,7 +382,8 @@ impl StateMachine {
             }
             let state = match self.write_checkpoint().await {
                 Ok(()) => CheckpointerState::Running,
-                // An error would stop this node, and every other node with an equally small disk.
+                // Keep running. Returning the error would stop this node, and the other nodes would
+                // stop at the same point if their disks are equally small.
                 Err(StoreError::Database(DatabaseError::DiskFull { .. })) => {
                     tracing::error!(
                         "cannot write a metadata checkpoint: the disk is full, and the log keeps \
@@ -501,7 +510,8 @@ impl StateMachine {
     }
 }
 
-/// Freeing an overlay takes milliseconds, and closing a database blocks on the disk.
+/// Drops `value` on the blocking pool, because freeing an overlay takes milliseconds, and closing a
+/// database blocks on the disk.
 fn drop_in_background(value: impl Send + 'static) {
     drop(spawn_blocking(move || drop(value)));
 }

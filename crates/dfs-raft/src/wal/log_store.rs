@@ -41,9 +41,11 @@ const TAIL_BYTES_MAX: u64 = 32 << 20;
 const TAIL_ENTRIES_MAX: usize = 4096;
 /// Maximum encoded size of the entries in one append request, unless a single entry is larger.
 const MESSAGE_BYTES_MAX: u64 = 2 << 20;
-/// Larger batches of commands are left out of the entries that openraft reads ahead of apply.
+/// openraft reads entries ahead of the entry that it applies. If the commands of such an entry are
+/// larger than this, they are left out until [`LogStore::load_deferred`].
 const READ_AHEAD_BATCH_BYTES_MAX: usize = 16 << 10;
-/// How long the committed log id waits for an append to carry it to the disk.
+/// How long a new committed log id waits to be written together with the next append, before it
+/// gets a write of its own.
 const COMMITTED_DELAY: Duration = Duration::from_millis(200);
 
 /// The log. Clones share one log.
@@ -188,8 +190,8 @@ impl LogStore {
         self.view().purged.map(|id| id.index)
     }
 
-    /// Index up to which a purge was requested. openraft postpones the purge while it replicates these
-    /// entries, so they are no longer sent.
+    /// Index up to which log compaction has requested a purge. openraft postpones the purge while
+    /// it replicates these entries, so the network layer stops sending them.
     pub(crate) fn released_index(&self) -> Option<u64> {
         self.view().released
     }
@@ -244,8 +246,10 @@ impl LogStore {
     }
 
     /// Writes the committed log id shortly after it has changed, until the log fails or is closed.
-    /// After a crash, only entries that are known to be committed are protected from a leader
-    /// whose old disk images no storage node notices.
+    ///
+    /// Raft does not need this id to be durable, but it protects against a leader that was elected
+    /// by nodes with old disk images. If no storage node notices that such a leader lacks entries,
+    /// a restarted follower defends only the entries that it knows to be committed.
     pub(crate) async fn write_committed(self) {
         loop {
             if let Err(error) = self.write_next_committed(COMMITTED_DELAY).await {
@@ -273,8 +277,9 @@ impl LogStore {
         self.shared.progress.wait_for_capacity().await;
     }
 
-    /// Purges the log up to `snapshot` unless it contains that entry. A crash can leave a snapshot
-    /// that is ahead of the log or conflicts with it, and openraft refuses to start on the latter.
+    /// Purges the log up to `snapshot` unless the log contains that entry. A crash can leave a
+    /// snapshot that is ahead of the log, or that has a different entry at the same index. openraft
+    /// refuses to start with such a conflict.
     pub(crate) async fn align_with_snapshot(&mut self, snapshot: LogId) -> io::Result<()> {
         let is_aligned = {
             let mut view = self.view();
@@ -539,9 +544,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.read(from, to).await?.map_err(|entry| entry.source)?)
     }
 
-    /// Reads the entries to be applied piece by piece, because a lagging node may have gigabytes.
-    /// openraft collects the whole stream, so large entries lack their commands until
-    /// [`LogStore::load_deferred`].
+    /// Reads the entries to be applied in small pieces, because a lagging node may have gigabytes
+    /// of them. openraft collects the whole stream in memory, so large entries are returned without
+    /// their commands, which [`LogStore::load_deferred`] loads later.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
@@ -559,7 +564,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.vote())
     }
 
-    /// Only replication calls this.
+    /// Reads as many entries as fit into one append request. Only replication calls this.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         if self.unreadable_index() >= Some(start) {
             return Ok(Vec::new());
@@ -621,7 +626,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // After a crash the record may be ahead of the log if a truncation followed it.
+        // After a crash, the recorded committed log id may be beyond the end of the log, if the log
+        // was truncated after the id was written.
         let view = self.view();
         Ok(view.committed.min(view.last))
     }

@@ -78,8 +78,8 @@ pub(super) fn other_version(bytes: &[u8]) -> Option<u8> {
     Some(head[7]).filter(|version| is_intact && *version != MAGIC[7])
 }
 
-/// Appends a record to `bytes`, given the salt of its segment. Values are bounded by the RPC message
-/// size, far below 4 GiB.
+/// Appends a record to `bytes`, given the salt of its segment. Values are bounded by the RPC
+/// message size, far below 4 GiB.
 pub(super) fn push(bytes: &mut Vec<u8>, salt: u32, kind: RecordKind, index: u64, value: &[u8]) {
     let length = u32::try_from(value.len()).expect("a value is shorter than 4 GiB");
     bytes.extend_from_slice(&head(salt, kind, index, length, value));

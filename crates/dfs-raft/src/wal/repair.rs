@@ -1,9 +1,12 @@
-//! Repairs a log at startup if the snapshot covers all damage, so that nothing is lost.
+//! Repairs a damaged log at startup, if the Raft snapshot already covers all damaged entries, so
+//! that nothing is lost.
 //!
-//! Damage may have destroyed any record, including a truncation, so only the entries after the last
-//! damage are trusted. They must continue the snapshot without a gap and reach the durable
-//! watermark, which also proves that no vote was lost. They are copied to a new segment, and then
-//! all older segments are deleted. After a crash in between, the next start repairs the log again.
+//! Damage may have destroyed any record, including one that truncates the log, so only the entries
+//! after the last damage are trusted. They must continue the snapshot without a gap. They must also
+//! reach the durable watermark, a separate file with the last flushed index and vote, which shows
+//! that no acknowledged entry or vote was lost. These entries are copied to a new segment, and then
+//! all older segments are deleted. After a crash between the two steps, the next start repairs the
+//! log again.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -65,7 +68,7 @@ pub(crate) fn repair(root: &Path, snapshot: LogId) -> Result<bool, StoreError> {
 struct LogScan {
     snapshot: LogId,
     hard_state: HardState,
-    /// Whether the snapshot's last entry follows the last damage.
+    /// Whether the log contains the snapshot's last entry, at a position after the last damage.
     has_snapshot_entry: bool,
     /// The encoded entries that follow both the snapshot and the last damage.
     entries: BTreeMap<u64, Vec<u8>>,
@@ -154,7 +157,9 @@ impl LogScan {
     /// Returns how far the log reaches, or `None` if the entries do not continue the snapshot.
     fn extent(&self) -> Option<DurableWatermark> {
         let HardState { vote, purged, .. } = self.hard_state;
-        // Without either proof, the entries may belong to a history that the snapshot replaced.
+        // The log must have been purged exactly up to the snapshot, or contain the snapshot's last
+        // entry. Otherwise the entries may be uncommitted ones that a snapshot from the leader has
+        // replaced.
         let follows_snapshot = purged == Some(self.snapshot)
             || (self.has_snapshot_entry && purged.is_none_or(|id| id.index < self.snapshot.index));
         let next = self.snapshot.index + 1 + self.entries.len() as u64;

@@ -10,7 +10,8 @@ use super::{DatabaseError, MetaDatabase};
 const TRANSACTION_BYTES: usize = 8 << 20;
 /// Memory that a buffered record needs in addition to its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 80;
-/// A load only appends, so it needs little cache. The store that it replaces still uses its own.
+/// Cache size during a load. A load only appends, so it needs little cache, and the store that it
+/// will replace is still using the configured amount.
 const LOAD_CACHE_BYTES: usize = 16 << 20;
 
 /// A bulk load. Every error is final, and the caller deletes the file.

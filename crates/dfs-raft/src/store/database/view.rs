@@ -1,4 +1,4 @@
-//! Read transactions.
+//! A read-only view of the store as of one commit, which is implemented as a redb read transaction.
 
 use std::{fmt, sync::Arc};
 

@@ -1,4 +1,7 @@
 //! The channel between the supervisor and the FUSE server: JSON messages with file descriptors.
+//!
+//! The supervisor is the process that keeps a mount alive. When the server crashes or is upgraded,
+//! the supervisor starts a new server, which *takes over* the mount.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -20,9 +23,12 @@ const MESSAGE_MAX: usize = 16 << 10;
 /// Maximum number of descriptors per message.
 const DESCRIPTORS_MAX: usize = 8;
 
-/// Version of the takeover format: [`MountInfo`], the messages and the checkpoint records.
+/// Version of the takeover format, with which a new FUSE server continues to serve an existing
+/// mount: [`MountInfo`], the messages, and the checkpoint records in which a server saves its open
+/// files and locks.
 ///
-/// An upgrade does not replace the supervisor, so later releases must accept this version too.
+/// An upgrade replaces the server but not the supervisor, so later releases must accept this
+/// version too.
 pub(crate) const FORMAT: u32 = 3;
 
 /// Everything that a new server needs to take over the mount, except the descriptors.

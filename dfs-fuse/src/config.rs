@@ -172,7 +172,8 @@ pub(crate) struct Args {
 
 const USAGE: &str = "mount.dfs [META[,META...][:/PATH]] MOUNTPOINT [-o OPTION[=VALUE],...] [-f]";
 
-/// In a source, stands for the metadata nodes in the credentials file.
+/// The name that stands for the metadata nodes in the credentials file, in a source such as
+/// `dfs:/path`.
 const DEFAULT_CLUSTER: &str = "dfs";
 
 /// The output of `--help`, after the usage line.
@@ -279,8 +280,9 @@ pub(crate) enum OutagePolicy {
 /// Flags passed to mount(2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct MountFlags {
-    /// Whether device files can be opened. Without an option, a remount keeps the setting, and a
-    /// new mount denies it: otherwise any client of the cluster could gain root on every other.
+    /// Whether device files can be opened. If no option is given, a remount keeps the current
+    /// setting, and a new mount forbids it. Otherwise any client of the cluster could create a
+    /// device file, and use it to become root on every other client.
     pub(crate) dev: Option<bool>,
     /// Whether set-user-ID bits take effect. The default is as for `dev`.
     pub(crate) suid: Option<bool>,
@@ -360,8 +362,8 @@ impl Args {
         for option in &selinux_options {
             parsed.selinux_options.push(quote_selinux_option(option)?);
         }
-        // The background processes run in `/`. This fails only for an empty path, which could not
-        // have been read.
+        // Make the path absolute, because the background processes run in `/`. That fails only for
+        // an empty path, and reading such a configuration file would already have failed.
         parsed.config = parsed
             .config
             .and_then(|path| std::path::absolute(path).ok());
@@ -462,7 +464,7 @@ fn check_cache_dir(text: &str) -> Result<PathBuf, &'static str> {
         .ok_or("the path must be absolute")
 }
 
-/// Rejects tiny sizes, which usually lack their unit.
+/// Rejects sizes below 1 MiB, which usually mean that the unit was forgotten.
 fn check_cache_size(text: &str) -> Result<ByteSize, String> {
     match text.parse::<ByteSize>() {
         Ok(size) if size.0 >= 1 << 20 => Ok(size),
@@ -626,7 +628,8 @@ fn apply_kernel_flag(key: &str, flags: &mut MountFlags) -> bool {
     match key {
         "nodev" => flags.dev = Some(false),
         "nosuid" => flags.suid = Some(false),
-        // mount(8) removes `dev` and `suid`, which are the defaults of other file systems.
+        // mount(8) does not pass `dev` and `suid` on, because they are the defaults of other file
+        // systems. The `allow_` forms do get through.
         "dev" | "allow_dev" => flags.dev = Some(true),
         "suid" | "allow_suid" => flags.suid = Some(true),
         "noexec" => flags.no_exec = true,

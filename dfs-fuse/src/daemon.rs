@@ -10,10 +10,13 @@
 //! standard output. On failure it writes the error instead, which the launcher prints, so that
 //! `mount` shows it and fails.
 //!
-//! Under systemd, the launcher starts the supervisor through systemd-run(1). See `host`.
+//! Under systemd, the launcher starts the supervisor through systemd-run(1), in a scope unit of its
+//! own. The module `host` explains why.
 //!
-//! A server that cannot be replaced, for lack of a supervisor or of kernel support, has a child
-//! `dfs-watchdog`. See `mount::watchdog`.
+//! A dead server cannot be replaced by a new one if there is no supervisor, or if the kernel cannot
+//! resend unanswered requests (before Linux 6.9). Such a server starts a child, `dfs-watchdog`,
+//! which disconnects the mount when the server dies, so that applications do not hang. See
+//! `mount::watchdog`.
 
 use std::{
     convert::Infallible,
@@ -38,8 +41,8 @@ const READY_BYTE: u8 = 0;
 /// Environment variables that pass the role and the mount point to a child process.
 const ROLE_VARIABLE: &str = "DFS_MOUNT_ROLE";
 const MOUNTPOINT_VARIABLE: &str = "DFS_MOUNT_POINT";
-/// Passes the supervisor's arguments through systemd-run(1), as JSON. On its command line, some
-/// versions would expand `$` in them.
+/// Passes the supervisor's arguments through systemd-run(1), as JSON. If they were on the command
+/// line, some versions of systemd-run would expand `$` in them.
 const ARGUMENTS_VARIABLE: &str = "DFS_MOUNT_ARGUMENTS";
 /// Path of the running binary.
 pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
@@ -136,7 +139,8 @@ pub(crate) fn start(args: &Args, mountpoint: &Path) -> io::Result<Result<(), Str
     Ok(result)
 }
 
-/// Like [`start`], in a systemd scope. The outer error means that no supervisor has reported.
+/// Like [`start`], but runs the supervisor in a systemd scope. The outer error means that no
+/// supervisor has reported a result, so the caller can try again without a scope.
 fn start_in_scope(mountpoint: &Path, arguments: &[OsString]) -> anyhow::Result<Result<(), String>> {
     let mut child = host::scope_command(mountpoint)?
         .arg(env::current_exe()?)
@@ -191,10 +195,13 @@ pub(crate) fn arguments(args: &Args) -> io::Result<Vec<OsString>> {
 }
 
 fn with_absolute_paths(all_args: Vec<OsString>, args: &Args) -> io::Result<Vec<OsString>> {
-    // The last occurrence of a flag wins, so these override the originals. A log file that is
-    // already absolute gets no flag, so that the configuration file can change it at the next
-    // upgrade. The run directory is always fixed, because `dfsctl mount upgrade` waits for the new
-    // server there. So are the credentials, because the session belongs to them.
+    // The last occurrence of a flag wins, so the flags added here override the original ones. They
+    // also override the configuration file, which a new server reads again at an upgrade.
+    //
+    // A log file with an absolute path gets no flag, so that an upgrade can change it. The run
+    // directory and the credentials always get one, because they must not change:
+    // `dfsctl mount upgrade` looks for the new server's status socket in the same run directory,
+    // and the mount's session with the metadata leader belongs to the credentials that opened it.
     let log_file = args.log_file.as_deref().filter(|path| path.is_relative());
     let paths = [
         ("--run-dir=", args.run_dir.as_deref()),

@@ -3,6 +3,10 @@
 //! Request threads never block. Each request starts on the thread that read it, and moves to the
 //! runtime only if it has to wait (`lazy_task`). `dispatch` handles deadlines and signals.
 //!
+//! The kernel names inodes by *node id*. A directory can have a second node id, called an *alias*,
+//! which the kernel is given when it cannot move its dentry for a directory that another mount has
+//! renamed. The kernel takes an alias for a separate inode, and may cache nothing under it.
+//!
 //! Each request gets a random request id, which is sent with the RPCs that it causes, and runs in a
 //! `fuse` span that shows the id in the log.
 
@@ -54,8 +58,9 @@ pub(crate) use notify::KernelNotifier;
 /// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count.
 const COPY_BYTES_MAX: u64 = 2 << 30;
 /// Maximum number of concurrent background requests (read-ahead, release) in the reply to
-/// `FUSE_INIT`. A takeover must repeat that reply, so it cannot depend on the machine. A mount with
-/// more memory raises the limit afterwards.
+/// `FUSE_INIT`. A server that takes over the mount must produce the same reply, so the number
+/// cannot depend on the available memory. A mount with more memory raises the limit afterwards,
+/// through `/sys/fs/fuse`.
 pub(crate) const BACKGROUND_MAX: u16 = 128;
 
 /// Last byte of a lock that covers the whole file.
@@ -77,7 +82,7 @@ pub(crate) enum LockScope {
 /// Whether the kernel checks permissions (`default_permissions`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PermissionChecks {
-    /// It enforces modes and ACLs.
+    /// The kernel enforces modes and ACLs.
     Enforced,
     /// Only the mounting user has access, and may do everything.
     Skipped,
@@ -129,7 +134,7 @@ impl FuseAdapter {
         }
     }
 
-    /// Starts to observe a request for `ino`.
+    /// Starts to record a request for `ino` in the statistics and traces.
     fn begin(&self, operation: Operation, ino: INodeNo, req: &Request) -> ObservedRequest {
         self.fs.record_request(ino.0, req.pid());
         let context = RequestContext::new(operation, ino, req);
@@ -154,8 +159,11 @@ impl FuseAdapter {
         }
     }
 
-    /// Wraps `work`, which changes the given nodes, and removes or replaces the names given with them. If
-    /// one of the nodes is an alias, the kernel's copies under the real node ids are then out of date.
+    /// Wraps `work`, which changes `nodes`. Each node comes with the name that `work` removes or
+    /// replaces in it, if any.
+    ///
+    /// The kernel updates its caches only for the node id that it has used. If one of the nodes is
+    /// an alias, the wrapper therefore expires what the kernel has cached under the real node ids.
     fn changing<T: Send, W: Future<Output = Result<T, Error>> + Send>(
         &self,
         nodes: &[(INodeNo, Option<&OsStr>)],
@@ -281,9 +289,12 @@ impl Filesystem for FuseAdapter {
                 tracing::debug!(?flag, "FUSE capability not supported by the kernel");
             }
         }
-        // The kernel then asks for the attributes before a read, unless it has valid ones, and a recall
-        // invalidates those before another mount can commit. Otherwise a read could come before the
-        // pages are dropped. A job cannot prevent that: MPICH skips the sync of a rank that has not written.
+        // With this flag, the kernel asks for a file's attributes before a read unless its cached
+        // attributes are valid, and drops the cached pages if the file has changed. The leader
+        // makes this mount invalidate the attributes before another mount can commit. Without the
+        // flag, a read could come after that commit but before the pages are dropped, and return
+        // old data. An MPI job cannot prevent that by syncing: MPICH skips the sync on a rank that
+        // has not written.
         if self.visibility == Visibility::Live
             && config
                 .add_capabilities(InitFlags::FUSE_AUTO_INVAL_DATA)
@@ -316,8 +327,8 @@ impl Filesystem for FuseAdapter {
     }
 
     fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), Errno> {
-        // A blocked request is registered before its handler returns, and fuser repeats an
-        // interrupt that arrives earlier.
+        // The interrupt cannot be missed. A blocked request is registered before its handler
+        // returns, and fuser delivers an interrupt again if it arrives before that.
         self.dispatcher.inflight().interrupt(request_id.0);
         Ok(())
     }
@@ -327,14 +338,17 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let caller = convert::caller(req);
-        // These names resolve file handles, and say nothing about the position of a directory.
+        // The kernel looks up these names to resolve file handles, as in open_by_handle_at(2). The
+        // reply gives the kernel no dentry in `parent`, so it bypasses `assign_node`, which tracks
+        // where the kernel has placed each directory.
         let is_by_number = entry == b"." || entry == b"..";
         let is_alias_handle = entry == b"." && InodeNumbering::is_alias(parent.0);
         let work = async move { fs.lookup(fs.inode(parent.0), &entry, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher
             .run(request, work, move |outcome| match outcome {
-                // The kernel rejects any other node id than the one in the handle.
+                // The file handle contains an alias, and the kernel rejects a reply with any other
+                // node id.
                 Ok(mut found) if is_alias_handle => {
                     found.attr.ino = InodeId(parent.0);
                     replies::send_entry(&fs, &found, reply);
@@ -344,8 +358,9 @@ impl Filesystem for FuseAdapter {
                     let found = fs.assign_node(parent.0, found, caller.pid);
                     replies::send_entry(&fs, &found, reply);
                 }
-                // On any error other than ENOMEM, the kernel drops the dentry and detaches its
-                // submounts.
+                // On any error other than ENOMEM, the kernel drops the dentry and detaches the file
+                // systems that are mounted below it. An outage of the cluster must not unmount
+                // them.
                 Err(errno) if errno.code() == libc::EIO && fs.has_submounts() => {
                     reply.error(Errno::ENOMEM)
                 }
@@ -640,7 +655,8 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let mode = OpenMode::from_flags(flags.0);
         let caller = convert::caller(req);
-        // A remount can make the mount writable.
+        // Check the access mode although `direct_io` requires a read-only mount, because a remount
+        // can make the mount writable.
         let is_read_only = flags.0 & libc::O_ACCMODE == libc::O_RDONLY;
         let mode_flags = match self.read_mode {
             ReadMode::Direct if is_read_only => fuser::FopenFlags::FOPEN_DIRECT_IO,
@@ -725,7 +741,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let caller = convert::caller(req);
         let work = async move {
-            // Only direct I/O has an owner.
+            // The kernel sends a lock owner only for direct I/O. Other reads fill the page cache.
             match lock_owner {
                 Some(_) => fs.read(fh.0, offset, size as usize).await,
                 None => fs.read_pages(fh.0, offset, size as usize, caller).await,
@@ -767,7 +783,8 @@ impl Filesystem for FuseAdapter {
         let clears_set_id =
             write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && self.fs.has_set_id(fh.0);
         let unanswered = if self.dispatcher.is_unsafe_replay(request.context()) {
-            // This write is going to fail. Make the next fsync or close report the error too.
+            // The previous server may already have executed this append, so the dispatcher will
+            // fail it. Make the next fsync or close report the error too.
             self.fs.fail_handle(fh.0, &Error::OutcomeUnknown);
             Some(reply)
         } else if clears_set_id {
@@ -1010,11 +1027,13 @@ impl Filesystem for FuseAdapter {
                     let name = OsStr::from_bytes(entry.name);
                     let mut attr = convert::attr(&fs, &found.attr);
                     if name != "." && name != ".." {
-                        // The kernel sends no lookup for these entries.
+                        // The kernel will send no lookup for these entries, so record their
+                        // directory for the load report here.
                         load.record_parent(entry.ino, dir);
                         if !fs.admit_listed(ino.0, &found.attr) {
-                            // The kernel lists a name with invalid attributes, but creates no dentry. The
-                            // node id 0 has the same effect, but fuser would also report it as `d_ino`.
+                            // The kernel must not cache this entry. Given an invalid size, it lists
+                            // the name but creates no dentry. The node id 0 has the same effect,
+                            // but fuser would also report 0 as `d_ino`.
                             attr.size = u64::MAX;
                         }
                     }

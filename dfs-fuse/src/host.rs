@@ -6,9 +6,10 @@
 //!   network ─► dfs-servers.target ─► dfs-mount-ID.scope ─► mnt-dfs.mount ─► users of the mount
 //! ```
 //!
-//! The scope contains the supervisor and the FUSE server. In the cgroup of whoever ran mount(8),
-//! such as a login session, they would be killed while other programs still write, and nothing would
-//! wait for their last commits. The order at boot comes from `deploy/systemd/dfs-fstab-generator`.
+//! The scope unit contains the supervisor and the FUSE server. If they stayed in the cgroup of
+//! whoever ran mount(8), such as a login session, they would be killed while other programs still
+//! write, and nothing would wait for their last commits. The order at boot comes from
+//! `deploy/systemd/dfs-fstab-generator`.
 //!
 //! All of this needs root. A failure here never prevents a mount or an unmount.
 
@@ -35,8 +36,8 @@ const SCOPE_PREFIX: &str = "dfs-mount-";
 const UTAB: &str = "/run/mount/utab";
 /// Installed by the package `dfs-client`.
 const UPDATEDB_SCRIPT: &str = "/usr/libexec/dfs/exclude-from-updatedb";
-/// Maximum wait for other units at shutdown. Together with the wait for commits that follows, it is
-/// shorter than the 90 s that systemd allows for an unmount.
+/// Maximum wait for other units at shutdown. Together with the wait for commits that follows it
+/// (module `umount`), it is shorter than the 90 s that systemd allows for an unmount.
 const OTHER_UNITS_TIMEOUT: Duration = Duration::from_secs(40);
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -107,8 +108,9 @@ fn escape(field: &[u8]) -> Vec<u8> {
 /// # Errors
 /// systemd's programs fail, or the scope cannot start now.
 pub(crate) fn scope_command(mountpoint: &Path) -> anyhow::Result<Command> {
-    // The scope would wait for such a job, which may in turn be waiting for the caller. cloud-init,
-    // for example, runs `mount -a` before network-online.target.
+    // If systemd has a job for one of the required units, the scope would wait for that job, which
+    // may in turn be waiting for the caller. cloud-init, for example, runs `mount -a` before
+    // network-online.target.
     let jobs = output_of(list_jobs().args(REQUIRED_UNITS))?;
     ensure!(
         jobs.is_empty(),
@@ -133,8 +135,9 @@ pub(crate) fn scope_command(mountpoint: &Path) -> anyhow::Result<Command> {
             "--property=Before={}",
             mount_unit.replace('\\', r"\\")
         ))
-        // Otherwise systemd stops the supervisor too when the OOM killer ends the FUSE server.
-        // Older versions do not accept `OOMPolicy` for a scope.
+        // Without `Delegate`, systemd stops the supervisor too when the OOM killer ends the FUSE
+        // server. `OOMPolicy` would be more direct, but older versions of systemd do not accept it
+        // for a scope.
         .args(["--property=Delegate=yes", "--"]);
     Ok(command)
 }
@@ -142,13 +145,15 @@ pub(crate) fn scope_command(mountpoint: &Path) -> anyhow::Result<Command> {
 /// If systemd runs this unmount as part of a shutdown, waits until no service or session is being
 /// stopped.
 ///
-/// systemd orders only those users of a mount that declare `RequiresMountsFor=`. Any other program
-/// that saves its state when it is stopped would write to the directory below the mount.
+/// systemd stops a service before the unmount only if the service declares `RequiresMountsFor=`.
+/// Any other program that saves its state when it is stopped could do so after the unmount, and
+/// would write to the local directory that the mount had covered.
 ///
 /// # Errors
 /// `systemctl` fails, or units are still stopping after [`OTHER_UNITS_TIMEOUT`].
 pub(crate) fn wait_for_stopping_units() -> anyhow::Result<()> {
-    // A service that unmounts when it is stopped would wait for itself.
+    // Wait only if this process runs in a mount unit. A service that calls umount(8) when it is
+    // stopped would wait for itself.
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if !cgroups
         .lines()
@@ -158,8 +163,8 @@ pub(crate) fn wait_for_stopping_units() -> anyhow::Result<()> {
         return Ok(());
     }
     let deadline = Instant::now() + OTHER_UNITS_TIMEOUT;
-    // No job runs for an instant when one has ended and its successor is about to start, so a single
-    // idle sample is not enough.
+    // No job runs for an instant when one has ended and its successor is about to start, so a
+    // single idle sample is not enough.
     let mut idle_samples = 0;
     while idle_samples < 2 {
         thread::sleep(JOB_POLL_INTERVAL);
@@ -178,8 +183,8 @@ pub(crate) fn wait_for_stopping_units() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a unit from the output of [`list_jobs`] that is being stopped. A job that is only waiting
-/// may be waiting for this mount.
+/// Returns a unit from the output of [`list_jobs`] that is being stopped. A stop job that has not
+/// started is ignored, because it may be waiting for this unmount.
 fn find_stopping_unit(jobs: &str) -> Option<&str> {
     jobs.lines().find_map(
         |line| match line.split_whitespace().collect::<Vec<_>>()[..] {

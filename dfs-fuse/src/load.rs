@@ -39,8 +39,8 @@ pub(crate) enum LoadSubject {
     Inode(InodeId),
 }
 
-/// The directories of recently used inodes. The cache is direct-mapped, which suits inode numbers
-/// because they are allocated in ranges.
+/// Maps recently used inodes to their directories. The cache is direct-mapped, which causes few
+/// collisions because inode numbers are allocated in consecutive ranges.
 struct ParentCache {
     /// Pairs of an inode number and its directory. Inode 0 does not exist and marks a free slot.
     slots: Vec<(u64, u64)>,
@@ -104,7 +104,8 @@ impl LoadWindow {
         }
     }
 
-    /// Reservoir sampling (Vitter's algorithm R).
+    /// Keeps a uniform sample of the inodes whose directory is unknown, by reservoir sampling
+    /// (Vitter's algorithm R).
     fn sample(&mut self, ino: InodeId) {
         if self.unattributed_sample.len() < REPORT_SAMPLE_MAX {
             return self.unattributed_sample.push(ino);
@@ -152,7 +153,7 @@ enum WindowState {
 
 /// Accumulates the operations of a mount between two reports.
 pub(crate) struct LoadRecorder {
-    /// The root of the mount, whose own operations count for itself.
+    /// The root of the mount. It has no parent here, so operations on it count for the root itself.
     root: InodeId,
     state: Mutex<RecorderState>,
     /// Notified by the first operation of an idle mount.
@@ -194,7 +195,8 @@ impl LoadRecorder {
         self.state.lock().parents.insert(ino, dir);
     }
 
-    /// Records that an entry has moved out of `dir`. A rename request does not identify the inode.
+    /// Records that an entry has moved out of `dir`. A rename request does not identify the inode,
+    /// so all cached children of `dir` are forgotten.
     pub(crate) fn record_move_from(&self, dir: InodeId) {
         self.state.lock().parents.evict_children(dir);
     }

@@ -1,8 +1,9 @@
 //! `mount.dfs`: mounts a dfs cluster through FUSE.
 //!
 //! The file system itself is the `dfs-vfs` crate. This program adds the FUSE adapter (`fuse`),
-//! mounting and takeover (`mount`, `daemon`, `host`), the status socket, load reports, traces, the metrics
-//! endpoint and the helper of umount(8).
+//! mounting and the replacement of a crashed or upgraded server process (`mount`, `daemon`,
+//! `host`), the status socket, load reports, traces, the metrics endpoint and the helper of
+//! umount(8).
 //!
 //! Exit codes follow mount(8): 0 once mounted (in the background) or unmounted (in the foreground),
 //! 1 for a usage error, 32 if mounting failed.
@@ -69,7 +70,8 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(usage_error) => {
             if matches!(ProcessRole::from_env(), ProcessRole::Server(_)) {
-                // If this fails, the supervisor reports the exit code.
+                // If the error cannot be sent, the supervisor reports this server's exit code
+                // instead.
                 let _ = supervisor().and_then(|channel| {
                     channel.send(&ServerEvent::Failed(usage_error.to_string()), &[])
                 });
@@ -155,7 +157,8 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
         eprintln!("mount.dfs: {} is already mounted", mountpoint.display());
         return Ok(());
     }
-    // An explicit `rw` is not an error, because mount(8) always passes it.
+    // Only warn, even if the options contain `rw`. mount(8) passes `rw` by default, so it does not
+    // show that the user asked for a writable mount.
     if target.read_only && !args.read_only {
         eprintln!("mount.dfs: warning: the credential is read-only; mounting read-only");
     }
@@ -256,7 +259,8 @@ fn start_log(args: &Args, mountpoint: &Path, to_terminal: bool) -> anyhow::Resul
         }
     };
     if !to_terminal {
-        // A request whose handler panics fails with EIO, and standard error is closed.
+        // A panic in a request handler only fails that request with EIO. Standard error is closed,
+        // so log the panic, or it would go unnoticed.
         let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             tracing::error!("{panic}");

@@ -28,7 +28,7 @@ fn registry(dispatcher: Arc<Dispatcher>, predecessors: u64) -> Registry {
         write_read_metrics(collector, dfs);
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut waiting = dispatcher.inflight().blocked();
-        // Lock waits are unbounded by design.
+        // Leave out lock waits, which may take arbitrarily long on a healthy cluster.
         waiting.retain(|operation| !operation.waits_for_lock);
         let oldest = waiting
             .first()

@@ -31,7 +31,8 @@ use crate::{
 };
 pub(crate) use supervisor::run as supervise;
 
-/// Timeout for closing the session. On timeout the session expires with its lease.
+/// Timeout for closing the session with the metadata leader. After a timeout, the leader expires
+/// the session because it is no longer renewed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between the attempts of [`wait_for_cluster`], in case they fail at once.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -44,7 +45,8 @@ pub(crate) fn check_mountpoint(path: &Path) -> anyhow::Result<PathBuf> {
     let (canonical_path, status) = path
         .canonicalize()
         .and_then(|canonical| {
-            // A plain stat may be answered from the kernel's cache, even if the file system is dead.
+            // A plain stat may be answered from the kernel's cache, even if the file system is
+            // dead.
             let flags = AtFlags::STATX_FORCE_SYNC;
             let status = statx(CWD, &canonical, flags, StatxFlags::BASIC_STATS)?;
             Ok((canonical, status))
@@ -81,7 +83,7 @@ pub(crate) fn wait_for_cluster(args: &Args, mountpoint: &Path) -> anyhow::Result
         let dfs = Client::connect_lazy(args.client.options(description)?).await?;
         while let Err(error) = dfs.open_session().await {
             if is_refusal(error.code()) {
-                // The mount reports it.
+                // Stop waiting. The attempt to mount gets the same error, and reports it.
                 return Ok(());
             }
             eprintln!("mount.dfs: waiting for the cluster: {error}");
@@ -165,8 +167,8 @@ pub(crate) async fn run(
     };
     let outcome = match served.await {
         Ok((running, drain_limit)) => running.drain(drain_limit, &mut stop).await,
-        // The next server resumes the session. If there is none, the session expires with its
-        // lease.
+        // Leave the session open, so that the next server can resume it. If no server follows, the
+        // leader expires the session because it is no longer renewed.
         Err(error) if supervisor.is_some() => return Err(error),
         Err(error) => Err(error),
     };
@@ -210,8 +212,9 @@ pub(crate) fn change_flags(args: &Args, mountpoint: &Path) -> anyhow::Result<()>
     device::change_flags(&request)
 }
 
-/// Returns whether `path`, which need not exist, leads to `mountpoint` or below it. Nothing from the
-/// mount point on is accessed, because this process may be the one that has to serve it.
+/// Returns whether `path`, which need not exist, leads to `mountpoint` or below it. Neither the
+/// mount point nor anything below it is accessed, because that could send a FUSE request which only
+/// this process can answer.
 fn leads_below(path: &Path, mountpoint: &Path) -> bool {
     const SYMLINKS_MAX: usize = 40;
     let mut path = path.to_owned();
@@ -253,7 +256,7 @@ async fn connect(
     options.hard = args.outage_policy() == OutagePolicy::Hard;
     options.max_staleness = args.stale;
     if let Some(dir) = &args.cache_dir {
-        // The server would wait for its own replies.
+        // The server would access its cache through its own mount, and deadlock.
         if leads_below(dir, mountpoint) {
             bail!(
                 "cannot use {} as cache_dir: it is below the mount point; choose a local directory",
@@ -295,7 +298,8 @@ async fn connect(
     }
 }
 
-/// Resumes the previous server's session before its lease expires, because the locks belong to it.
+/// Resumes the previous server's session with the leader before it expires, because the session
+/// owns the file locks of the mount's applications.
 async fn open_session(dfs: Client) {
     while let Err(error) = dfs.open_session().await {
         tracing::warn!(%error, "cannot resume the session of the previous FUSE server; retrying");

@@ -58,7 +58,7 @@ pub(crate) enum Operation {
     CopyFileRange,
 }
 
-/// A property that distinguishes an operation from a read-only metadata RPC.
+/// A way in which an operation differs from the simplest kind, which only reads metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Property {
     /// Changes names or attributes that the kernel caches.
@@ -67,7 +67,8 @@ enum Property {
     NotIdempotent,
     /// May upload or download chunks.
     TransfersData,
-    /// Read-only, and its future owns the reply.
+    /// The operation changes nothing, and its future owns the FUSE reply. If the request is
+    /// abandoned, the future is dropped, which sends the error.
     OwnsReply,
 }
 

@@ -54,7 +54,7 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of requests listed in a report.
 const OPERATIONS_MAX: usize = 1000;
 
-/// The place of this server among those of its mount.
+/// How this server process relates to the supervisor and to the previous servers of its mount.
 #[derive(Default)]
 pub(crate) struct ServerInfo {
     /// The channel to the supervisor, if another server can take over.
@@ -79,7 +79,8 @@ struct StatusService {
 /// The bound socket; dropping it removes the socket file.
 pub(crate) struct StatusSocket {
     path: PathBuf,
-    /// Inode number of the socket file, which cannot be reused while this process listens.
+    /// Inode number of the socket file, which tells it from a later file at the same path. The
+    /// number cannot be reused while this process listens.
     ino: u64,
 }
 
@@ -110,7 +111,8 @@ impl StatusSocket {
         let ino = fs::metadata(&temporary_path)
             .with_context(|| format!("cannot stat {}", temporary_path.display()))?
             .ino();
-        // Without the lock, the mount is still better off with a socket that may be removed than with none.
+        // Continue even if the lock cannot be taken. Another mount might then remove the new
+        // socket, but that is better than having no socket at all.
         let _lock = lock_run_dir(run_dir);
         if !is_mounted() {
             fs::remove_file(&temporary_path)
@@ -125,8 +127,9 @@ impl StatusSocket {
 
 impl Drop for StatusSocket {
     fn drop(&mut self) {
-        // After an unmount, another mount may already have the device number and its own socket. If it
-        // put that in place between the check and the removal, it would lose it for good.
+        // After an unmount, another mount may already have the same device number, and so the same
+        // socket path. Without the lock, it could rename its socket into place between the check
+        // and the removal, and this process would delete that socket.
         if let Some(_lock) = self.path.parent().and_then(lock_run_dir)
             && fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.ino)
             && let Err(error) = fs::remove_file(&self.path)
@@ -136,8 +139,9 @@ impl Drop for StatusSocket {
     }
 }
 
-/// Excludes other mounts from replacing or removing a socket until the result is dropped. Returns `None` after
-/// a second, because the holder may be stopped, or be another user's program.
+/// Keeps other mounts from replacing or removing a socket until the result is dropped. Gives up and
+/// returns `None` after a second, because the process that holds the lock may be suspended, or
+/// belong to another user.
 fn lock_run_dir(run_dir: &Path) -> Option<fs::File> {
     let dir = fs::File::open(run_dir).ok()?;
     let deadline = Instant::now() + Duration::from_secs(1);
@@ -239,8 +243,8 @@ pub(crate) fn serve(
 
 impl StatusService {
     fn handle_connection(self: &Arc<Self>, mut caller: UnixStream) -> io::Result<()> {
-        // The socket gets its mode only after bind(2), so a permissive umask leaves it open
-        // briefly.
+        // Check the peer although the socket has mode 0600. It gets that mode only after bind(2),
+        // so with a permissive umask anyone can connect for a moment.
         if !is_trusted(peer_uid(&caller)?) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -324,15 +328,16 @@ impl StatusService {
         let written = caller.write_all(&text);
         if outcome.is_ok() {
             tracing::info!("exiting for upgrade");
-            // Exit without running destructors, which would remove the checkpoint records that the
-            // next server needs. SAFETY: ends the process; nothing after it runs.
+            // Exit without running destructors, which would remove the records of open files and
+            // locks that the next server needs. SAFETY: ends the process; nothing after it runs.
             unsafe { libc::_exit(0) };
         }
         written
     }
 
-    /// Quiesces the mount, commits all dirty data and notifies the supervisor. The returned
-    /// checkpoint entries must stay alive until the process exits.
+    /// Holds back new requests, commits all dirty data and notifies the supervisor. The returned
+    /// entries save the state of the open directories for the next server. Dropping an entry erases
+    /// it, so they must stay alive until the process exits.
     async fn prepare_upgrade(&self) -> anyhow::Result<Vec<CheckpointEntry>> {
         let supervisor = self.info.supervisor.as_deref().context(
             "the mount has no supervisor: it runs in the foreground without --supervise, or Linux \

@@ -1,5 +1,5 @@
-//! The mount's side of `dfsctl mount trace`. [`dfs_mount_control::protocol::TRACE_REQUEST`] describes
-//! the protocol.
+//! The mount's side of `dfsctl mount trace`. [`dfs_mount_control::protocol::TRACE_REQUEST`]
+//! describes the protocol.
 //!
 //! Requests put their events into a bounded queue. Each trace has its own thread, which resolves
 //! paths and writes to the socket, so neither a slow reader nor the leader can delay a request.
@@ -47,12 +47,14 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 const FILTER_BYTES_MAX: u64 = 64 << 10;
 /// Timeout for receiving the filter.
 const FILTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a request for names. The trace must continue during an outage.
+/// Timeout for asking the leader for the names of inodes. It is short, because the trace must
+/// continue during an outage.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a failed request for names during which no other is made.
 const NAMES_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Starts a trace on a connection of the status socket, or refuses it. `runtime` runs `dfs`.
+/// Starts a trace on a connection of the status socket, or refuses it. `runtime` is the runtime on
+/// which the client `dfs` runs.
 ///
 /// # Errors
 /// The connection fails, or the thread cannot be started.
@@ -105,7 +107,8 @@ async fn serve(
     loop {
         let batch = tokio::select! {
             biased;
-            // The client sends nothing further, so this is the end of its stream.
+            // The client sends nothing after the filter, so the read completes only when it closes
+            // its side of the connection.
             _ = stream.read_u8(), if is_attached => {
                 subscription.detach();
                 is_attached = false;
@@ -170,7 +173,8 @@ impl PathResolver {
         let now = Instant::now();
         let mut unchecked = self.names.take_unchecked(wanted, now);
         for ino in &mut unchecked {
-            // The leader does not know this name yet, but it knows the directory.
+            // The file is not committed yet, so the leader does not know its name. Take the name
+            // from the mount, and ask the leader only about the directory.
             if let Some(dentry) = self.fs.uncommitted_name(*ino) {
                 let dir = dentry.0;
                 self.names.insert(*ino, dentry, now);
@@ -202,8 +206,9 @@ impl PathResolver {
     }
 }
 
-/// Returns the inodes whose paths the matching events of `batch` need. An inode that an earlier
-/// event of the batch names is replaced with its directory.
+/// Returns the inodes whose paths are needed for the events of `batch` that match `filter`. If an
+/// earlier event of the batch reveals the name of such an inode, as a lookup does, only the path of
+/// its directory is needed.
 fn needed_inodes(batch: &[Arc<TraceEvent>], filter: &TraceFilter) -> BTreeSet<InodeId> {
     let mut needed = BTreeSet::new();
     // In reverse, so that the event that names an inode is visited after those that need it.

@@ -1,10 +1,11 @@
 //! The helper that umount(8) runs: it waits for the commits of closed files, and then unmounts.
 //!
-//! umount(2) does not wait for a FUSE server, so without this helper nothing would report that a
-//! change logged with `write_behind` has been lost. libmount looks for `/sbin/umount.fuse.dfs`, after
-//! the type in the mount table, and runs it as `HELPER DIRECTORY [-nlfvr] [-t TYPE] [-N NAMESPACE]`.
-//! For an absolute path it may take the type from statfs(2) instead, and then finds no helper;
-//! `umount -c`, which systemd uses, prevents that.
+//! umount(2) does not wait for a FUSE server, so without this helper nothing would report the loss
+//! of a change that `write_behind` had queued but not committed. libmount derives the helper's
+//! name, `/sbin/umount.fuse.dfs`, from the file system type in the mount table, and runs it as
+//! `HELPER DIRECTORY [-nlfvr] [-t TYPE] [-N NAMESPACE]`. For an absolute path, libmount may take
+//! the type from statfs(2) instead, and then finds no helper. `umount -c`, which systemd uses,
+//! prevents that.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -139,7 +140,8 @@ fn wait_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStat
     }
 }
 
-/// Calls fsync(2) on the root of a mount, which waits for all earlier closes.
+/// Calls fsync(2) on the root of a mount, which waits until all files that were closed earlier are
+/// committed.
 fn sync(directory: &Path) -> ExitCode {
     let shown = directory.display();
     let result = match File::open(directory) {

@@ -18,7 +18,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of files that are loaded concurrently.
 const CONCURRENT_FILES: usize = 32;
-/// An inode number has at most 20 digits, and a separator.
+/// Maximum length of a line with one batch of inode numbers. Each number takes at most 20 digits
+/// and a separator.
 const LINE_BYTES_MAX: u64 = 32 * WARMUP_BATCH_MAX as u64;
 
 /// Serves a warmup on a non-blocking connection, until it fails or the client disconnects.
@@ -121,7 +122,8 @@ impl WarmupConnection {
         self.response.state = state;
         let mut line = serde_json::to_vec(&self.response)?;
         line.push(b'\n');
-        // A stopped client must not keep the unfinished loads and their queue space forever.
+        // Time out, so that a suspended client cannot make the mount keep the unfinished loads, and
+        // their space in the disk cache's queue, forever.
         timeout(SEND_TIMEOUT, self.stream.write_all(&line)).await?
     }
 

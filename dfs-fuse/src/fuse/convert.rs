@@ -11,7 +11,7 @@ const SPACE_UNIT_BYTES: u64 = 4096;
 
 /// The process that sent a request.
 pub(super) fn caller(req: &Request) -> Caller {
-    // The ids are missing only on idmapped mounts, which are not negotiated.
+    // The uid and gid are missing only on idmapped mounts, which this server does not enable.
     Caller {
         uid: req.uid().unwrap_or(u32::MAX),
         gid: req.gid().unwrap_or(u32::MAX),

@@ -37,19 +37,22 @@ use crate::{config::OutagePolicy, operation::Operation};
 /// Timeout of an operation that transfers chunks, as a multiple of the RPC deadline. It may need
 /// many RPCs.
 pub(crate) const TRANSFER_TIME_FACTOR: u32 = 4;
-/// Added to the client's deadline, so that the client's more specific error arrives first.
+/// Added to the deadline of the cluster client, so that the client's more specific error arrives
+/// before the dispatcher's timeout.
 const CLIENT_GRACE: Duration = Duration::from_secs(1);
 /// Interval between checks whether the caller of an interrupted request is being killed; short
 /// enough that Ctrl-C feels immediate.
 const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the close of a killed process may still take, so that its data is normally committed
-/// by the time its parent learns of the exit.
+/// How long a FLUSH request from close(2) may continue when its caller is being killed. The data of
+/// that process is then normally committed by the time its parent learns of the exit.
 const KILLED_FLUSH_GRACE: Duration = Duration::from_secs(1);
 /// How long an interrupted lock wait may take to finish its RPC, which the leader answers within
-/// half a second. Replying earlier would let a late grant race with the restarted system call.
+/// half a second. If the caller got EINTR earlier and restarted the system call, the old RPC could
+/// still be granted. Releasing that abandoned lock could then take away the lock of the new call.
 const LOCK_WAIT_GRACE: Duration = Duration::from_secs(1);
 
-/// Which of the requests that the kernel resends after a takeover may be executed.
+/// When a new server takes over a mount, the kernel resends the requests that the previous server
+/// has not answered. This says which of them may be executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReplayPolicy {
     /// The previous server may have died in the middle of a request.
@@ -109,7 +112,7 @@ impl Dispatcher {
         &self.dfs
     }
 
-    /// The gate that every request passes.
+    /// The gate that holds back new requests during an upgrade or an unmount.
     pub(crate) fn gate(&self) -> &Arc<QuiesceGate> {
         &self.gate
     }
@@ -124,7 +127,8 @@ impl Dispatcher {
         &self.observer
     }
 
-    /// Calls `work`, which never blocks and is allowed during a takeover, and returns its result.
+    /// Calls `work`, which must not block, and returns its result. It bypasses the gate, so it runs
+    /// even while an upgrade holds other requests back.
     pub(super) fn run_ungated<T>(
         &self,
         mut request: ObservedRequest,
@@ -148,7 +152,8 @@ impl Dispatcher {
     }
 
     /// Calls `work`, which may borrow from the request buffer, and passes its result and `reply` to
-    /// `send`. Returns `reply` if `work` returns `None` or a takeover is in progress.
+    /// `send`. Returns `reply` unused if `work` returns `None`, or if the gate is closed for an
+    /// upgrade.
     ///
     /// This path takes only microseconds, so it creates the request's span only to log an error.
     pub(super) fn try_run_now<T: RequestOutput, R>(
@@ -158,8 +163,8 @@ impl Dispatcher {
         work: impl FnOnce() -> Option<Result<T, Error>>,
         send: impl FnOnce(Result<T, Errno>, R),
     ) -> Option<R> {
-        // Held until the reply is sent: after a takeover in between, the kernel would resend the
-        // request.
+        // Held until the reply is sent. If an upgrade replaced this server between `work` and the
+        // reply, the kernel would resend the request, and it would be executed twice.
         let Some(_active) = self.gate.try_enter() else {
             return Some(reply);
         };
@@ -217,8 +222,8 @@ impl Dispatcher {
         );
     }
 
-    /// Takes boxes, so that it is compiled once for each type of result and not for each operation.
-    /// `work` is also large, and the wrappers around it would copy it.
+    /// Takes boxed arguments, so that it is compiled once for each type of result and not for each
+    /// operation. The future `work` is also large, and without the box each wrapper would copy it.
     fn start<T: RequestOutput + Send + 'static>(
         self: &Arc<Self>,
         observed: ObservedRequest,
@@ -247,8 +252,8 @@ impl Dispatcher {
         let request = observed.context();
         tracing::trace!(pid = request.pid, "request received");
         let started = Instant::now();
-        // Held until the reply is sent. Lock waits are exempt: they may last forever, and they
-        // continue in the next server.
+        // The guard of the gate, which makes an upgrade wait until the reply is sent. Lock waits
+        // take no guard: they may last forever, and the kernel resends them to the next server.
         let mut active = None;
         let cancelled = Arc::new(AtomicBool::new(false));
         let gated_work = cancellation::scope(Arc::clone(&cancelled), async {
@@ -260,7 +265,9 @@ impl Dispatcher {
                 cancellation::check()?;
             }
             if self.is_unsafe_replay(request) {
-                // The kernel assumes that a failed request has changed nothing.
+                // The previous server may have executed the request, but the kernel assumes that a
+                // failed request has changed nothing. Delay the error until the kernel's cached
+                // names and attributes have expired.
                 self.fs.outlast_kernel_caches().await;
                 return Err(Error::OutcomeUnknown);
             }
@@ -325,7 +332,8 @@ impl Dispatcher {
             match signals::has_fatal_signal(request.pid) {
                 Ok(true) => return,
                 Ok(false) => {}
-                // The signal may have been fatal. Wait as long as a soft mount would.
+                // The signal may have been fatal, so do not wait forever. Give up after the timeout
+                // that the request would have on a soft mount.
                 Err(error) => {
                     tracing::debug!(%error, "cannot inspect the signals of an interrupted caller");
                     self.deadline(request.operation).await;
@@ -342,7 +350,9 @@ impl Dispatcher {
         }
         loop {
             let limit = self.deadline(operation).await;
-            // The request may be waiting for that commit. If not, it still has the client's deadline.
+            // While a large commit makes progress, the request may be waiting for it, so extend the
+            // timeout. If the request is stuck in an RPC of its own, the client's deadline still
+            // ends it.
             if !self.dfs.is_any_commit_advancing() {
                 return limit;
             }
@@ -356,8 +366,9 @@ impl Dispatcher {
             sleep(deadline + CLIENT_GRACE).await;
             return deadline + CLIENT_GRACE;
         }
-        // A distant timer is cheaper than the periodic checks of a stall timeout, which does not
-        // count the time during which a slow link makes progress.
+        // The rest of the timeout is a stall timeout, which does not count time during which a slow
+        // link makes progress. It checks periodically, so start with a plain timer, which is
+        // cheaper and which most requests do not outlast.
         sleep(deadline).await;
         let remaining = deadline * (TRANSFER_TIME_FACTOR - 1);
         // The inner future never completes, so this returns at the timeout.

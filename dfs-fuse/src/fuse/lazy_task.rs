@@ -1,8 +1,9 @@
 //! Starts a future on the calling thread, and moves it to the runtime only when it is woken.
 //!
 //! Spawning a task from a request thread wakes the runtime's thread. A request that is answered
-//! from memory does not need that thread at all. A request that sends an RPC has already woken it,
-//! and has nothing to do until the response arrives, at which point that thread is running anyway.
+//! from memory does not need that thread at all. A request that sends an RPC has nothing to do
+//! until the response arrives. The runtime's thread receives that response, so spawning the task at
+//! that point costs no extra wake-up.
 
 use std::{
     mem,

@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 pub(crate) struct KernelNotifier {
     numbering: InodeNumbering,
     notifier: Notifier,
-    /// The connection of `notifier`, for a notification that it cannot send.
+    /// The `/dev/fuse` descriptor of `notifier`, for [`announce_byte`], whose notification fuser
+    /// cannot send.
     device: OwnedFd,
     submounts: SubmountProbe,
 }
@@ -155,13 +156,14 @@ impl KernelNotifier {
 
 /// Makes the kernel extend the file `ino` so that it includes `offset`, without changing any page.
 ///
-/// The only notification that extends a file is `FUSE_NOTIFY_STORE` with at least one byte. But no byte is safe
-/// to store: write(2) copies its data into the page cache, and the WRITE request refers to those pages. A byte
-/// that is stored before this process has read that request replaces one of the program's, and gets committed.
+/// The only notification that extends a file is `FUSE_NOTIFY_STORE` with at least one byte of data.
+/// But storing a byte is never safe. write(2) copies the application's data into the page cache,
+/// and the WRITE request refers to those pages. If the byte is stored before this process has read
+/// that request, it overwrites a byte of the application's data, and the wrong byte gets committed.
 ///
-/// The kernel sets the size before it fetches the byte. This therefore passes a null pointer for the byte, and
-/// takes `EFAULT` as success. A kernel that did it the other way round would keep the old size until the next
-/// stat(2) or read(2), but no data would be wrong.
+/// The kernel sets the size before it copies the byte from this process. This function therefore
+/// passes a null pointer for the byte, and takes `EFAULT` as success. A kernel that copied first
+/// would keep the old size until the next stat(2) or read(2), but no data would be wrong.
 fn announce_byte(device: &OwnedFd, ino: INodeNo, offset: u64) -> io::Result<()> {
     const FUSE_NOTIFY_STORE: i32 = 4;
     /// The sizes of `fuse_out_header` and `fuse_notify_store_out`.
@@ -189,8 +191,8 @@ fn announce_byte(device: &OwnedFd, ino: INodeNo, offset: u64) -> io::Result<()> 
             iov_len: DATA_BYTES as usize,
         },
     ];
-    // SAFETY: `parts` has two entries and outlives the call. Only the kernel follows their pointers, and it
-    // checks them.
+    // SAFETY: `parts` has two entries and outlives the call. Only the kernel follows their
+    // pointers, and it checks them.
     if unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), 2) } >= 0 {
         return Ok(());
     }
@@ -232,7 +234,8 @@ impl KernelCache for KernelNotifier {
     fn expire_entry(&self, parent: InodeId, name: &[u8]) -> bool {
         let name = OsStr::from_bytes(name);
         match self.notifier.expire_entry(self.kernel_ino(parent), name) {
-            // FUSE_INIT has not announced FUSE_HAS_EXPIRE_ONLY.
+            // The kernel cannot expire a dentry without dropping it: its FUSE_INIT request lacked
+            // FUSE_HAS_EXPIRE_ONLY.
             Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => false,
             outcome => {
                 log_failure("a dentry", parent, outcome);

@@ -104,7 +104,8 @@ impl RequestOutput for (Result<(), Error>, ReplyDirectoryPlus) {
     }
 }
 
-/// A request with the arguments that observers need. Without a trace, no argument is copied.
+/// A request with the arguments that the load recorder and the traces need. No argument is copied
+/// unless `dfsctl mount trace` is running.
 pub(super) struct ObservedRequest {
     context: RequestContext,
     subject: LoadSubject,
@@ -118,7 +119,8 @@ impl ObservedRequest {
 
     /// Marks the request as one for the entry `name` of its inode.
     pub(super) fn with_name(mut self, name: &OsStr) -> Self {
-        // The kernel looks up these names to resolve file handles, also in inodes that are files.
+        // The kernel looks up these names to resolve file handles, even in inodes that are not
+        // directories, so they are not counted as entries.
         if name == "." || name == ".." {
             return self;
         }
@@ -221,7 +223,7 @@ impl RequestObserver {
     }
 
     /// Records a completed request. Call it in the request's span, and before sending the reply, so
-    /// that the request precedes all that depend on it.
+    /// that a trace shows the request before any request that the application makes as a result.
     pub(super) fn finish(
         &self,
         request: &mut ObservedRequest,

@@ -1,7 +1,8 @@
-//! Quiesces the mount, so that a takeover can happen with no request in progress.
+//! Quiesces the mount, so that a new server process can take it over with no request in progress.
 //!
-//! While the gate is closed, new requests wait before they have any effect, and the kernel resends
-//! them to the next server. If the takeover is abandoned, the gate reopens and they continue here.
+//! Every request passes a gate. While the gate is closed, new requests wait before they have any
+//! effect, and the kernel resends them to the next server. If the takeover is abandoned, the gate
+//! reopens and the requests continue in this server.
 
 use std::{
     sync::{

@@ -48,7 +48,8 @@ pub(super) fn send_entry(fs: &FileSystem, entry: &EntryReply, reply: ReplyEntry)
     reply.entry_with_ttls(&entry.attr_ttl, &entry.entry_ttl, &attr, Generation(0));
 }
 
-/// How long the kernel may keep `found` as the attributes of `node`.
+/// How long the kernel may keep `found` as the attributes of `node`. Nothing is cached under an
+/// alias, which is a second node id of a directory, because invalidations reach only the real id.
 pub(super) fn attr_ttl(node: INodeNo, found: &AttrReply) -> Duration {
     if InodeNumbering::is_alias(node.0) {
         Duration::ZERO

@@ -24,7 +24,8 @@ const HARMLESS_BY_DEFAULT: u64 = mask(libc::SIGCHLD)
 /// # Errors
 /// The thread is not visible in `/proc`, for example because it is in another pid namespace.
 pub(super) fn has_fatal_signal(thread: u32) -> ProcResult<bool> {
-    // Unlike `stat`, this file takes no lock that a thread holds while it waits for a FUSE reply.
+    // Read `/proc/PID/status` and not `/proc/PID/stat`. Reading `stat` takes a lock that the thread
+    // may hold while it waits for a FUSE reply, which would deadlock.
     let status = Process::new(thread.cast_signed())?.status()?;
     let pending = status.sigpnd | status.shdpnd;
     let harmless = status.sigblk | status.sigign | status.sigcgt | HARMLESS_BY_DEFAULT;
@@ -40,7 +41,8 @@ mod tests {
     #[test]
     fn only_signals_that_end_the_process_are_fatal() {
         let mut command = Command::new("sleep");
-        // A shell script starts its background jobs with SIGQUIT ignored, and children inherit that.
+        // A shell script starts its background jobs with SIGQUIT ignored, and children inherit
+        // that.
         let restore_default = || {
             // SAFETY: signal(2) is async-signal-safe, and takes only numbers here.
             unsafe { libc::signal(libc::SIGQUIT, libc::SIG_DFL) };

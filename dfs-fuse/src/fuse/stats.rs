@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::inflight::RequestContext;
 use crate::operation::Operation;
 
-/// Failures with the same message that are logged in ten seconds.
+/// Maximum number of failures with the same message that are logged as warnings in ten seconds.
 const FAILURES_PER_WINDOW: u32 = 10;
 
 /// Request statistics of this server process.
@@ -62,7 +62,8 @@ impl fmt::Display for RequestStats {
 }
 
 impl RequestStats {
-    /// Returns the numbers of all, rejected and failed requests.
+    /// Returns the numbers of all requests, of those rejected with an expected error such as
+    /// ENOENT, and of those that failed unexpectedly.
     pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         (

@@ -27,8 +27,9 @@ use crate::fuse::BACKGROUND_MAX;
 
 const DEVICE: &str = "/dev/fuse";
 /// Kernel read-ahead, KiB. The default of 128 costs a sequential reader a third of its throughput.
-/// A smaller value would not help columnar readers: the kernel treats a read that exceeds it as the
-/// start of a stream, and reads ahead by the size of that read.
+/// A smaller value would not reduce the excess reads of columnar formats such as Parquet: the
+/// kernel treats a read that exceeds the value as the start of a stream, and reads ahead by the
+/// size of that read.
 const READ_AHEAD_KIB: u32 = 1024;
 
 /// Mounts, and returns the `/dev/fuse` descriptor. Uses mount(2) if permitted, otherwise
@@ -145,16 +146,18 @@ pub(super) fn set_read_ahead(device: u64) {
     }
 }
 
-/// Lets the kernel's read-ahead requests fill half of a memory budget of `memory_bytes`, if that takes
-/// more than [`BACKGROUND_MAX`] of them. This needs the `fusectl` file system, and the kernel grants an
-/// unprivileged user at most `max_user_bgreq`.
+/// Raises the kernel's limit on concurrent background requests, so that its read-ahead can use half
+/// of a memory budget of `memory_bytes`. Does nothing if [`BACKGROUND_MAX`] requests are enough for
+/// that. This needs the `fusectl` file system, and the kernel grants an unprivileged user at most
+/// `max_user_bgreq` requests.
 pub(super) fn raise_background_limit(device: u64, memory_bytes: u64) {
     let request_bytes = u64::from(READ_AHEAD_KIB) << 10;
     let requests = (memory_bytes / 2 / request_bytes).min(u16::MAX.into());
     if requests <= u64::from(BACKGROUND_MAX) {
         return;
     }
-    // The kernel skips read-ahead from the threshold on.
+    // The kernel skips read-ahead once the number of background requests reaches
+    // `congestion_threshold`, so raise that too.
     for (name, value) in [
         ("max_background", requests),
         ("congestion_threshold", requests / 4 * 3),

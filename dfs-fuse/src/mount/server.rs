@@ -1,4 +1,7 @@
 //! Starts the FUSE server on a new mount, or on one taken over from a previous server.
+//!
+//! For a takeover, each server saves its open files and locks in a *checkpoint* file, which the
+//! supervisor process passes to the next server.
 
 use std::{
     os::fd::{AsFd as _, OwnedFd},
@@ -76,14 +79,15 @@ impl RunningMount {
                 tracing::info!(signal, "unmounting");
                 detach(mountpoint, Some(self.device), ServerState::Running).await?;
                 let _ = timeout(KERNEL_RELEASE_TIMEOUT, &mut self.ended).await;
-                // systemd and others do not wait long.
+                // Allow less time than above, because the sender of a signal, such as systemd, does
+                // not wait long.
                 Ok(Some(deadline))
             }
         }
     }
 
-    /// Commits logged changes and all other dirty data after the unmount. Without a `limit`, only a
-    /// signal ends the wait.
+    /// After the unmount, commits the changes that `write_behind` has queued and all other dirty
+    /// data. Without a `limit`, only a signal ends the wait.
     pub(super) async fn drain(
         &self,
         limit: Option<Duration>,
@@ -148,7 +152,8 @@ impl<'a> MountStarter<'a> {
         let options = self.dfs.options();
         let scope = options.credentials.credential().scope;
         let target = MountTarget::new(self.args, &options.meta, &scope)?;
-        // Even a hard mount must not hang before it exists.
+        // A hard mount waits for the cluster indefinitely, but creating the mount must still time
+        // out.
         let limit = self.args.client.deadline.0 * 2;
         let root = timeout(limit, find_root(self.dfs, &target.subtree))
             .await
@@ -259,9 +264,11 @@ impl<'a> MountStarter<'a> {
         let adapter = self.adapter(&dispatcher);
         let (session, init_reply) = sessions::start(adapter, &connection, &mount_info.init)?;
         sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
-        // Must precede the first read, or the kernel would send that request twice.
+        // This must precede the first read from the device. The kernel resends every request that
+        // has been read but not answered, so this server would get such a request twice.
         sessions::resend(&connection).context("cannot make the kernel resend pending requests")?;
-        // Nothing can fail from here on, so this server now owns the checkpoint.
+        // The takeover can no longer be refused, so this server may now clear records in the
+        // checkpoint. Until here, they had to stay intact for another server.
         if let Some(checkpoint) = &checkpoint {
             checkpoint.take_over();
         }

@@ -1,10 +1,11 @@
-//! Starts the fuser session on a new mount or on one that was taken over.
+//! Starts the fuser session on a new mount, or on a mount that this server takes over from a
+//! previous server process.
 //!
 //! fuser starts a session by reading and answering FUSE_INIT, but the kernel sends that request
-//! only once per mount. So the session starts on a socket, which replays the request and captures
-//! the reply, and the device then replaces the socket. The first server forwards the reply to the
-//! kernel. Later servers must produce the same reply, because the negotiated features remain in
-//! effect.
+//! only once per mount. The session therefore starts on a socket, through which this module replays
+//! the request and captures the reply. The FUSE device then replaces the socket. The first server
+//! forwards the reply to the kernel. Later servers must produce the same reply, because the
+//! negotiated features remain in effect.
 
 use std::{
     fs::File,
@@ -22,11 +23,12 @@ const READ_MIN: usize = 8192;
 /// Minimum number of threads that read requests. With two, a reader and a writer do not wait for
 /// each other's memory copies.
 const REQUEST_THREADS_MIN: usize = 2;
-/// Offset of `struct fuse_init_in` in a FUSE_INIT request, which contains `flags` and `flags2`.
+/// Offset of `struct fuse_init_in`, which contains `flags` and `flags2`, in a FUSE_INIT request.
 const INIT_OFFSET: usize = 40;
 /// `FUSE_INIT_EXT`, bit 30 of `flags`: `flags2` exists.
 const INIT_EXT: u32 = 1 << 30;
-/// `FUSE_HAS_RESEND`, bit 39 and therefore bit 7 of `flags2`: since Linux 6.9.
+/// `FUSE_HAS_RESEND`, which Linux sets since 6.9. It is bit 39 of all flags, and therefore bit 7 of
+/// `flags2`.
 const HAS_RESEND: u32 = 1 << 7;
 /// `FUSE_NOTIFY_RESEND`, which fuser cannot send.
 const NOTIFY_RESEND: i32 = 7;

@@ -68,9 +68,10 @@ const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// message.
 const UPGRADE_ERROR_MAX: usize = 1000;
 /// Interval between checks whether the server has died. Polling is necessary because wait(2) and
-/// end of file on the channel both require the last thread to exit. A thread of a killed server can
-/// be stuck in a dentry invalidation until the next server answers a request in that directory.
-/// Any other exit is detected at once.
+/// end of file on the channel both require the server's last thread to exit. A thread of a killed
+/// server can be stuck in a dentry invalidation until the next server answers a request in that
+/// directory, so the supervisor must not wait for that thread. An exit without stuck threads is
+/// detected at once.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How a server exited.
@@ -162,7 +163,8 @@ pub(crate) fn run(
     let mut supervisor = Supervisor {
         mountpoint: mountpoint.to_owned(),
         arguments,
-        // The supervisor's own binary has just parsed this file successfully.
+        // Both are known to work, because the supervisor's own binary has just parsed this
+        // configuration file.
         last_good: LastGoodBinary {
             binary: None,
             config: args.config.as_deref().and_then(copy),
@@ -177,7 +179,8 @@ pub(crate) fn run(
     };
     let outcome = runtime.block_on(supervisor.supervise());
     if let Err(error) = &outcome {
-        // In the background, nobody else learns why the mount has ended.
+        // In the background, the launcher has exited and there is no terminal, so only the log can
+        // tell why the mount has ended.
         if !supervisor.in_foreground && supervisor.report.is_none() {
             tracing::error!("{error:#}");
         }
@@ -233,7 +236,8 @@ impl Supervisor {
                 }
             };
             if !sessions::is_connected(&takeover.connection) {
-                // The server reports a failure of the commits that follow the unmount.
+                // The mount was unmounted. If the server has reported an error, it failed to commit
+                // the remaining data afterwards.
                 return match self.last_error.take() {
                     Some(error) if exit.was_ready => Err(anyhow::Error::msg(error)),
                     Some(_) | None => Ok(()),
@@ -284,8 +288,8 @@ impl Supervisor {
         }
     }
 
-    /// Makes all calls on the mount fail. Closing the descriptors is not enough while a dead server has
-    /// threads that are stuck in the kernel; see [`watchdog`].
+    /// Makes all calls on the mount fail. Closing the descriptors is not enough while a dead server
+    /// has threads that are stuck in the kernel; see [`watchdog`].
     fn disconnect(&self) {
         let takeover = self.takeover.as_ref();
         if let Some(takeover) = takeover.filter(|held| sessions::is_connected(&held.connection))
@@ -462,7 +466,8 @@ impl Supervisor {
                         .context("invalid message from the FUSE server")?,
                 );
             }
-            // From now on the server may execute a request and die before replying.
+            // From now on the server may execute a request and die before replying, so its
+            // successor must not assume a clean shutdown.
             ServerEvent::Serving => {
                 if let Some(takeover) = &mut self.takeover {
                     takeover.info.clean_shutdown = false;

@@ -10,14 +10,15 @@ use crate::config::Args;
 
 /// The credentials that `dfsctl join` writes for the mounts of a machine.
 const CLIENT_CREDENTIALS: &str = "/etc/dfs/client.pem";
-/// Precedes [`CLIENT_CREDENTIALS`] among the default files of `dfsctl`.
+/// The administrator's credentials, which `dfsctl` prefers to [`CLIENT_CREDENTIALS`] by default.
 const ADMIN_CREDENTIALS: &str = "/etc/dfs/admin.pem";
 
 /// The directory of the cluster that is mounted, and how.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct MountTarget {
-    /// The source in the mount table. It always has the addresses and the actual directory, because
-    /// `dfsctl` translates local paths with it.
+    /// The source in the mount table. It always contains the addresses of the metadata nodes and
+    /// the full path in the cluster, because `dfsctl` uses it to translate local paths to cluster
+    /// paths.
     pub(crate) source: String,
     /// Path components of the directory; empty for the root.
     pub(crate) subtree: Vec<String>,
@@ -25,7 +26,8 @@ pub(crate) struct MountTarget {
 }
 
 impl MountTarget {
-    /// Applies the `scope` of the credential to `args`. `meta` are the addresses that are used.
+    /// Combines `args` with the `scope` of the credential, which may confine it to one directory or
+    /// make it read-only. `meta` are the addresses of the metadata nodes.
     ///
     /// # Errors
     /// The requested directory is outside of the scope.
@@ -43,7 +45,8 @@ impl MountTarget {
             scope.path
         );
         let source = match args.explicit_source() {
-            // The source matches fstab, so that mount(8) recognizes an existing mount.
+            // Keep the source exactly as fstab spells it, so that mount(8) recognizes an existing
+            // mount.
             Some(source) if path == requested => source.to_owned(),
             Some(_) | None => format!("{}:{path}", meta.join(",")),
         };
@@ -74,8 +77,8 @@ impl MountTarget {
     }
 }
 
-/// Returns whether two sources name the same directory of the same cluster. The lists of addresses differ
-/// if metadata nodes have joined or left in between.
+/// Returns whether two sources name the same directory of the same cluster. The lists of addresses
+/// differ if metadata nodes have joined or left in between.
 fn name_same_directory(one: &str, other: &str) -> bool {
     let (one_nodes, one_path) = one.split_once(":/").unwrap_or((one, ""));
     let (other_nodes, other_path) = other.split_once(":/").unwrap_or((other, ""));
@@ -92,7 +95,7 @@ pub(crate) fn select_credentials(
     args: &mut Args,
     mountpoint: &Path,
 ) -> anyhow::Result<MountTarget> {
-    // A mount prefers the less privileged of the machine's two files.
+    // If the machine has both credentials files, use the less privileged one.
     if args.client.credentials.is_none()
         && args.client.credentials_path() == Path::new(ADMIN_CREDENTIALS)
         && Path::new(CLIENT_CREDENTIALS).exists()
@@ -108,7 +111,8 @@ pub(crate) fn select_credentials(
          point",
         path.display()
     );
-    // A server that restarts would wait for its own mount.
+    // If the file is below the mount point, a restarted server would read it through the mount that
+    // it is supposed to serve, and deadlock.
     let is_hidden = path.starts_with(mountpoint)
         || path
             .canonicalize()

@@ -1,12 +1,12 @@
 //! Disconnects a mount whose server has died, if no other server can take it over.
 //!
-//! The kernel disconnects a mount when the last descriptor of its device is closed. But a process closes
-//! its descriptors only when its last thread exits, and a thread that invalidates pages waits, uninterruptibly,
-//! for the reads of those pages. After SIGKILL nobody answers these reads, so the thread never exits, and
-//! every program that uses the mount hangs.
+//! The kernel disconnects a mount when the last descriptor of its device is closed. But a process
+//! closes its descriptors only when its last thread exits, and a thread that invalidates pages
+//! waits, uninterruptibly, for the reads of those pages. After SIGKILL nobody answers these reads,
+//! so the thread never exits, and every program that uses the mount hangs.
 //!
-//! Only another process can end that, by aborting the connection. The watchdog is a child of the server
-//! that does nothing else.
+//! Only another process can end that, by aborting the connection. The watchdog is a child of the
+//! server that does nothing else.
 
 use std::{
     fs::File,
@@ -28,14 +28,15 @@ const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// The signal that the watchdog gets when the server dies.
 const DEATH_SIGNAL: Signal = Signal::USR1;
 
-/// Opens the file that aborts the connection of the mount with the number `device`. It stays bound to that
-/// connection, even if a later mount gets the same number.
+/// Opens the file that aborts the connection of the mount with the device number `device`. The open
+/// file stays bound to that connection, even if a later mount gets the same number.
 pub(super) fn open_abort_file(device: u64) -> io::Result<File> {
     let name = format!("{}/abort", libc::minor(device));
     let flags = OFlags::WRONLY | OFlags::CLOEXEC;
     let file =
         rustix::fs::open(format!("{CONNECTIONS}/{name}"), flags, Mode::empty()).or_else(|_| {
-            // A container usually lacks that mount. This one is visible to no other process.
+            // A container usually has nothing mounted at `CONNECTIONS`. Create a detached mount of
+            // the control file system, which no other process can see.
             let context = rustix::mount::fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
             rustix::mount::fsconfig_create(&context)?;
             let root = rustix::mount::fsmount(
@@ -48,8 +49,8 @@ pub(super) fn open_abort_file(device: u64) -> io::Result<File> {
     Ok(file.into())
 }
 
-/// Starts the watchdog of the mount with the number `device`. Call this on the main thread, because the
-/// watchdog acts when the thread that has started it exits.
+/// Starts the watchdog of the mount with the number `device`. Call this on the main thread, because
+/// the watchdog acts when the thread that has started it exits.
 pub(super) fn start(device: u64) -> io::Result<()> {
     let mut command = daemon::watchdog();
     // A signal for the server's process group must not end the watchdog first.
@@ -57,7 +58,8 @@ pub(super) fn start(device: u64) -> io::Result<()> {
     let server = std::process::id();
     let arm = move || {
         let signals = death_signal_set();
-        // SAFETY: the set is initialized. The mask is inherited, so a signal before `run` stays pending.
+        // SAFETY: the set is initialized. The mask is inherited, so a signal before `run` stays
+        // pending.
         unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut()) };
         rustix::process::set_parent_process_death_signal(Some(DEATH_SIGNAL))?;
         if parent_id() != server {

@@ -66,7 +66,8 @@ impl TraceEvent {
 
 /// Returns the process that contains `thread`, unless `/proc` does not show it.
 ///
-/// Neither `status` nor `comm` takes a lock that a thread holds while it waits for a FUSE reply.
+/// This reads `status`, and [`process_name`] reads `comm`. Unlike some other files in `/proc`, they
+/// take no lock that the thread may hold while it waits for a FUSE reply.
 fn process_of(thread: u32) -> Option<u32> {
     // The procfs crate parses all fields, which is too slow for every request.
     let status = fs::read(format!("/proc/{thread}/status")).ok()?;

@@ -1,7 +1,8 @@
 //! Translates the inode numbers of traced requests to paths.
 //!
 //! The mount keeps no names, so each trace has its own table. It learns from the traced requests,
-//! and from the leader for inodes that the kernel knew earlier or that another mount may have moved.
+//! and from the leader for inodes that the kernel knew earlier or that another mount may have
+//! moved.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -109,7 +110,8 @@ impl NameTable {
                     .is_none_or(|checked| now - checked >= NAME_TTL)
                 {
                     known.checked = Some(now);
-                    // The response includes the ancestors.
+                    // Stop here, because the leader's response includes the names of the inode's
+                    // ancestors.
                     unchecked.push(ino);
                     break;
                 }
@@ -122,7 +124,8 @@ impl NameTable {
         unchecked
     }
 
-    /// Bounds the memory. Call it only between batches of requests.
+    /// Clears the table if it has reached its size limit. Call it only between batches of events,
+    /// because a batch needs the names that were fetched for it.
     pub(super) fn clear_if_full(&mut self) {
         if self.inodes.len() >= INODES_MAX {
             self.inodes.clear();
@@ -150,7 +153,8 @@ impl NameTable {
         }
     }
 
-    /// Returns the path relative to the root, which starts with `<inode N>` if that is unknown.
+    /// Returns the path relative to the root. If an ancestor's name is unknown, the path starts
+    /// with `<inode N>` in its place.
     pub(super) fn path(&self, traced: &TracedPath) -> String {
         let mut components: Vec<_> = traced
             .name

@@ -1,7 +1,8 @@
 //! The protobuf codec of all services, which bounds the memory of a decoded message.
 //!
 //! An empty element of a repeated field takes two bytes on the wire and up to 300 in memory, so a
-//! limit on the encoded size is not enough. The fields of a large message are counted first.
+//! limit on the encoded size is not enough. Before a large message is decoded, its length-delimited
+//! fields are therefore counted, each with a *weight* that reflects its cost in memory.
 
 use std::{any::TypeId, marker::PhantomData};
 
@@ -25,7 +26,8 @@ use crate::{
 
 /// Smaller messages are not inspected, because they decode to at most 10 MB.
 const INSPECTED_BYTES_MIN: usize = 64 << 10;
-/// The total weight of a message's fields. The largest valid commit has four fifths of it.
+/// Maximum total weight of a message's fields. The largest valid commit request reaches four fifths
+/// of this limit.
 const WEIGHT_MAX: u64 = 1 << 20;
 
 /// Describes how the length-delimited fields of a message are counted.
@@ -141,8 +143,9 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     }
 }
 
-/// Returns whether decoding has dropped any of the `length` bytes from which `message` came. For
-/// the output of an encoder, that means a field which this release does not know, at any depth.
+/// Returns whether `message`, which was decoded from `length` bytes, is shorter when it is encoded
+/// again. If the bytes came from a protobuf encoder, that means that decoding has dropped a field
+/// which this release does not know, at any depth.
 #[must_use]
 pub fn had_unknown_fields(message: &impl Message, length: usize) -> bool {
     message.encoded_len() < length
@@ -159,7 +162,8 @@ pub fn decode_request<M: Message + Default + 'static>(
 ) -> Result<M, Status> {
     check_weight::<M>(&encoded)?;
     let length = encoded.len();
-    // The status that gRPC prescribes. It has no error code, unlike the failure of a handler.
+    // gRPC prescribes the status `Internal` for a request that cannot be decoded. Unlike the
+    // failure of a handler, it carries no dfs error code.
     let request = M::decode(encoded).map_err(|error| Status::internal(error.to_string()))?;
     if method.has(RpcProperty::Strict) && had_unknown_fields(&request, length) {
         let message = "cannot execute the request: it uses a feature of a later release; upgrade \

@@ -55,7 +55,7 @@ pub fn id_bytes(id: &[u8]) -> Bytes {
     Bytes::copy_from_slice(id)
 }
 
-/// Parses a 40-byte value.
+/// Parses a chunk id, which has 40 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -63,7 +63,7 @@ pub fn chunk_id(bytes: &[u8]) -> Result<ChunkId, RpcError> {
     ChunkId::from_slice(bytes).ok_or_else(|| malformed("chunk id"))
 }
 
-/// Parses a 16-byte identifier.
+/// Parses an upload id, which has 16 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -71,7 +71,7 @@ pub fn upload_id(bytes: &[u8]) -> Result<UploadId, RpcError> {
     UploadId::from_slice(bytes).ok_or_else(|| malformed("upload id"))
 }
 
-/// Parses a 32-byte value.
+/// Parses a SHA-256 digest, which has 32 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -79,7 +79,7 @@ pub fn sha256(bytes: &[u8]) -> Result<[u8; 32], RpcError> {
     bytes.try_into().map_err(|_| malformed("SHA-256"))
 }
 
-/// Parses a 16-byte identifier.
+/// Parses a cluster id, which has 16 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -188,7 +188,7 @@ pub fn kind_to_wire(kind: FileKind) -> v1::FileKind {
     }
 }
 
-/// Parses the enum from its wire number.
+/// Parses a file kind from its wire number.
 ///
 /// # Errors
 /// Fails if the value is unspecified or unknown.
@@ -218,7 +218,7 @@ pub fn state_to_wire(state: NodeState) -> v1::NodeState {
     }
 }
 
-/// Parses the enum from its wire number.
+/// Parses the state of a storage node from its wire number.
 ///
 /// # Errors
 /// Fails if the value is unspecified or unknown.
@@ -259,7 +259,8 @@ pub fn timestamp(wire: Option<v1::Timestamp>) -> Result<Timestamp, RpcError> {
     wire.unwrap_or_default().try_into()
 }
 
-/// Converts pins to the wire.
+/// Converts pins to the wire. A pin protects an open file or an uncommitted upload from garbage
+/// collection.
 pub fn pins_to_wire(pins: impl IntoIterator<Item = Pin>) -> v1::PinSet {
     let mut wire = v1::PinSet::default();
     for pin in pins {
@@ -356,7 +357,8 @@ pub fn replicas(wire: &[u32]) -> Replicas {
     wire.iter().copied().map(NodeId).collect()
 }
 
-/// Converts a capability to the wire, where [`Capability::NONE`] is empty.
+/// Converts a capability, the signed token that grants access to a chunk, to the wire.
+/// [`Capability::NONE`] becomes an empty string.
 #[must_use]
 pub fn capability_to_wire(capability: Capability) -> Bytes {
     Bytes::copy_from_slice(capability.as_wire())
@@ -414,7 +416,7 @@ pub struct NodeAddress {
 impl TryFrom<v1::NodeAddress> for NodeAddress {
     type Error = RpcError;
 
-    /// A node in a state of a later release counts as suspect, so it is tried last.
+    /// A state that a later release has added is parsed as `Suspect`, so the node is tried last.
     fn try_from(wire: v1::NodeAddress) -> Result<Self, RpcError> {
         Ok(Self {
             id: NodeId(wire.node_id),
@@ -465,7 +467,8 @@ impl From<v1::Extent> for Extent {
     }
 }
 
-/// Converts a layout to the wire, with the addresses of its nodes.
+/// Converts a layout, which is a file's extents and chunks, to the wire. `nodes` are the addresses
+/// of the storage nodes that hold the chunks.
 #[must_use]
 pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
     v1::Layout {
@@ -480,7 +483,8 @@ pub fn layout_to_wire(layout: &Layout, nodes: &[NodeAddress]) -> v1::Layout {
 /// Parses a layout and the addresses of its nodes.
 ///
 /// # Errors
-/// Fails if a field is malformed, the range is empty, or the extents overlap or exceed their chunks.
+/// Fails if a field is malformed, the range is empty, or the extents overlap or exceed their
+/// chunks.
 pub fn layout(wire: v1::Layout) -> Result<(Layout, Vec<NodeAddress>), RpcError> {
     let chunks = wire
         .chunks

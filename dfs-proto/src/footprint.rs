@@ -1,20 +1,30 @@
 //! The footprint of a mutation: the names and inodes that it reads and changes, and how much it can
 //! add.
 //!
-//! [`Footprint::of`] is the only function that derives this from an operation. Access checks,
-//! recalls, name locks, space accounting, the client's cache and write-behind all consult the
-//! footprint, so they cannot disagree about what an operation touches.
+//! A mutation is a client's request to change the metadata. [`Footprint::of`] is the only function
+//! that derives its footprint. Access checks, the recall of cache leases, the leader's locks on
+//! names, space accounting, the client's cache and write-behind all consult the footprint, so they
+//! cannot disagree about what an operation touches.
 //!
 //! A footprint depends only on the request, and is an upper bound: the operation may fail, or turn
 //! out to change less. Two questions also depend on the namespace, which the caller supplies from
 //! the replicated state or from its cache: [`Footprint::relinked_inodes`] and
 //! [`Footprint::required_claims`].
 //!
+//! # Claims
+//!
+//! With write-behind, a client completes changes locally in directories that it has leased
+//! exclusively, and sends these *logged changes* to the leader later, in a *batch*. Each directory
+//! records a *claim*: the session that last changed a name in it, and a counter. A logged change
+//! carries the claims of the directories on which it depends, and fails if another session has
+//! taken one of them in the meantime.
+//!
 //! # Compatibility
 //!
-//! The state machine checks access and claims by walking a footprint. The order of the names decides
-//! which error it reports, and every lookup counts towards the work budget of the command. Changing
-//! either for an existing operation therefore requires a new feature version.
+//! The state machine checks access and claims by walking a footprint. The order of the names
+//! decides which error it reports, and every lookup counts towards the limit on the work of one
+//! command. All metadata nodes must compute the same result, so changing the order or the lookups
+//! of an existing operation requires a new feature version.
 
 use std::collections::BTreeSet;
 
@@ -26,19 +36,20 @@ use crate::v1::{self, edit, mutate_request::Op, new_inode::Link};
 /// What an operation does with the inode to which a name refers beforehand.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OldEntry {
-    /// There must be none.
+    /// The name must not exist.
     Absent,
-    /// If there is one, it keeps the name.
+    /// If the name exists, its inode keeps it.
     Kept,
-    /// It keeps the name, and a precondition compares it with what the client expects.
+    /// The inode keeps the name, and a precondition compares the inode with the one that the client
+    /// expects.
     Compared,
-    /// It loses the name, and must not be a directory.
+    /// The inode loses the name, and must not be a directory.
     Unlinked,
-    /// It loses the name. If it is a directory, it must be empty.
+    /// The inode loses the name. If it is a directory, it must be empty.
     Removed,
-    /// It is a directory that loses the name, with everything in it.
+    /// The inode is a directory, which is removed together with everything in it.
     Detached,
-    /// It gets another name of the same operation instead.
+    /// The inode moves to another name in the same operation, as in a rename.
     Moved,
 }
 
@@ -86,28 +97,28 @@ impl NameUse {
 /// How an operation uses an inode that it specifies by number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum InodeUse {
-    /// It reads the content.
+    /// The operation reads the inode's content.
     Read,
-    /// It creates the inode, or changes its attributes or content.
+    /// The operation creates the inode, or changes its attributes or content.
     Written,
-    /// It gives the inode a further name.
+    /// The operation gives the inode a further name.
     Linked,
-    /// It changes the inode as a side effect of writing another one, or takes over the claim on a directory.
+    /// The operation changes the inode as a side effect of writing another inode, or takes over the
+    /// claim on a directory.
     Affected,
-    /// It changes the inode, or the tree below it, in a way that no client can see.
+    /// The operation changes the inode, or the tree below it, in a way that no client can see.
     Hidden,
 }
 
 /// How the parts of a mutation succeed or fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Atomicity {
-    /// It is one operation, which takes effect completely or not at all.
+    /// The mutation is one operation, which takes effect completely or not at all.
     #[default]
     Whole,
-    /// It commits files, each of which succeeds or fails by itself.
+    /// The mutation commits files, each of which succeeds or fails by itself.
     PerFile,
-    /// It is a batch of changes that a client has logged under exclusive leases. They are applied in
-    /// order until one fails.
+    /// The mutation is a batch of logged changes. They are applied in order until one fails.
     LogPrefix,
 }
 
@@ -117,8 +128,8 @@ pub trait ClaimResolver {
     fn entry(&mut self, dir: InodeId, name: &[u8]) -> Option<InodeId>;
 
     /// Returns the directory whose claim ends if another session changes `ino`: the inode itself if
-    /// it is a directory, and otherwise the directory of its only name. `found_in` is a directory in
-    /// which the inode is known to have a name.
+    /// it is a directory, and otherwise the directory of its only name. `found_in` is a directory
+    /// in which the inode is known to have a name.
     fn claimed_directory(&mut self, ino: InodeId, found_in: Option<InodeId>) -> Option<InodeId>;
 }
 
@@ -158,8 +169,10 @@ impl Footprint {
         footprint
     }
 
-    /// Returns the footprint of `entries` without their names. Recalling it keeps clients from opening them
-    /// unnoticed while they wait for their expiry.
+    /// Returns a footprint with the inodes of `entries`, but not their names. The entries are
+    /// *nominees*, which the leader intends to remove under an expiry policy. It first recalls the
+    /// cache leases on this footprint, so that no client can open a nominee without the leader
+    /// noticing.
     #[must_use]
     pub fn of_nominees<'a>(entries: impl IntoIterator<Item = &'a v1::LogDentry>) -> Self {
         let mut footprint = Self::default();
@@ -216,7 +229,8 @@ impl Footprint {
                 }
             }
             Op::Receive(op) => {
-                // Readers see the last published snapshot, and not the tree that a stream changes.
+                // The change is hidden, because readers of a mirror see its last complete snapshot,
+                // and not the tree that the incoming stream changes.
                 self.add_inode(op.root, InodeUse::Hidden);
                 for record in op.page.iter().flat_map(|page| &page.records) {
                     self.add_growth(record.added_bytes_max(), 1);
@@ -242,7 +256,7 @@ impl Footprint {
     }
 
     fn add_rename(&mut self, op: &v1::Rename) {
-        // Renaming an entry to itself does not remove what has the new name.
+        // Renaming an entry to itself removes nothing, although the new name exists.
         let is_same_name = (op.parent, &op.name) == (op.new_parent, &op.new_name);
         let (at_source, at_target) = if op.exchange || is_same_name {
             (NewEntry::Moved, OldEntry::Moved)
@@ -309,8 +323,10 @@ impl Footprint {
             Link::None | Link::Trash => (OldEntry::Kept, NewEntry::None),
         };
         self.add_name(new.parent, &new.name, old, entry);
-        // A file that was unlinked while it was open may have served as a lock under its reserved
-        // name, so its commit ends the claims of other sessions on the directory.
+        // This file was unlinked before its first commit, so it gets no name. But its name was
+        // reserved while it was open, and an application may have used it as a lock file. The
+        // commit therefore ends the claims of other sessions on the directory, as creating the name
+        // would.
         if new.link() == Link::None && !new.name.is_empty() {
             self.add_inode(new.parent, InodeUse::Affected);
         }
@@ -327,7 +343,7 @@ impl Footprint {
         }
         let dirs = change.directories.iter();
         self.claims.extend(dirs.map(|dir| InodeId(dir.ino)));
-        // Each claimed directory records the id of the batch.
+        // Each claimed directory records the id of the batch, which makes its record larger.
         self.adds_metadata = true;
     }
 
@@ -351,8 +367,8 @@ impl Footprint {
     /// Returns the part of the footprint for which the filters hold. `keeps_inode` also selects the
     /// claimed directories, as [`InodeUse::Affected`]. The growth stays the same.
     ///
-    /// Repeated uses of an inode are merged. A request can name one large inode 100,000 times, and the
-    /// leader would read it for each of them, outside of any work budget.
+    /// Repeated uses of an inode are merged. A request can name one large inode 100,000 times, and
+    /// the leader would otherwise read the inode each time, with no limit on that work.
     #[must_use]
     pub fn filtered(
         &self,
@@ -387,7 +403,7 @@ impl Footprint {
         &self.inodes
     }
 
-    /// Returns the directories whose claims a batch presents.
+    /// Returns the directories whose claims a batch carries.
     #[must_use]
     pub fn claims(&self) -> &BTreeSet<InodeId> {
         &self.claims
@@ -423,7 +439,8 @@ impl Footprint {
 
     /// Returns the inodes that the request specifies by number and that may change visibly.
     ///
-    /// [`Self::changed_directories`] and [`Self::relinked_inodes`] have the other inodes that do.
+    /// Other inodes may change too: see [`Self::changed_directories`] and
+    /// [`Self::relinked_inodes`].
     pub fn changed_inodes(&self) -> impl Iterator<Item = InodeId> {
         self.inodes_used_as(&[InodeUse::Written, InodeUse::Linked, InodeUse::Affected])
     }
@@ -436,8 +453,9 @@ impl Footprint {
     /// Returns the existing inodes that may gain or lose a name. `entry` looks up a name in the
     /// namespace as it is before the mutation.
     ///
-    /// That also suffices for a batch. If one of its changes vacates a name that an earlier one has
-    /// assigned, the footprint of the earlier change already contains the inode.
+    /// Looking at the earlier namespace also suffices for a batch. If one change removes a name
+    /// that an earlier change of the batch has assigned, the footprint of the earlier change
+    /// already contains the inode.
     pub fn relinked_inodes(
         &self,
         mut entry: impl FnMut(InodeId, &[u8]) -> Option<InodeId>,
@@ -467,8 +485,9 @@ impl Footprint {
         }
     }
 
-    /// Returns the directories that a client must have claimed in order to log this operation, with
-    /// duplicates: those of its names, and those that cover its inodes.
+    /// Returns, with duplicates, the directories whose claims a client needs in order to log this
+    /// operation: the directory of each name, and [`ClaimResolver::claimed_directory`] of each
+    /// inode that is affected.
     ///
     /// The client lists them in the logged change. The state machine repeats the computation, and
     /// fails the change if one is missing.

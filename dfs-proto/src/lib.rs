@@ -45,13 +45,15 @@ pub trait StreamingRequest: prost::Message {
 
 include!(concat!(env!("OUT_DIR"), "/requests.rs"));
 
-/// Version of Raft requests and of the registration of storage nodes. The receiver refuses any other.
+/// Version of Raft requests and of the registration of storage nodes. The receiver refuses any
+/// other version.
 ///
 /// Additions do not change it. After an incompatible change, a release must still accept this
 /// version, and send it until the cluster's feature version includes the change.
 pub const WIRE_VERSION: u32 = 1;
 
-/// The gRPC metadata key in which a client sends the decimal id of its lease holder.
+/// The gRPC metadata key in which a client sends its holder id, in decimal. The leader keeps the
+/// client's cache leases under that id.
 pub const HOLDER_HEADER: &str = "dfs-holder";
 
 /// Maximum number of ranges in a [`v1::ReadBlocksRequest`].

@@ -1,7 +1,8 @@
 //! The RPC table: who may call each RPC, and under which limits. An RPC without a row is refused.
 //!
-//! The roles are the first of two checks. The handlers then apply the caller's
-//! [`AccessScope`](dfs_types::credential::AccessScope) and capabilities.
+//! The role of the caller's credential is the first of two checks. The handlers then check the
+//! credential's [`AccessScope`](dfs_types::credential::AccessScope), which may confine it to a
+//! directory, and the capabilities, which are signed tokens for access to chunks.
 
 use dfs_types::credential::{
     Credential,
@@ -32,24 +33,27 @@ pub enum Access {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RpcProperty {
     /// Any metadata node serves the RPC from its local state if the request has a staleness bound.
-    /// No other request may be authorized by an old state.
+    /// Other RPCs refuse such a bound, so that their access is never checked against an old state.
     FollowerRead,
     /// A request with an unknown field is refused, because the field may be a condition or a
     /// restriction that a later release has added.
     Strict,
-    /// The request is not charged to the request memory of the caller's credential, because a
-    /// storage node has a budget of its own for chunk data.
+    /// The request does not count towards the limit on the memory that one credential's requests
+    /// may use, because a storage node has a separate budget for chunk data.
     Unmetered,
-    /// An expired certificate is passed to the handler, and the leader decides about it. The clock
-    /// of the server that has accepted the connection may be the one that is wrong.
+    /// A request with an expired certificate still reaches the handler, and the leader decides
+    /// whether the certificate has expired. The server that has accepted the connection may have a
+    /// wrong clock.
     AcceptsExpired,
-    /// The RPC is a variant of [`FramedRequest`](crate::v1::FramedRequest) and not a gRPC method.
+    /// The RPC is not a gRPC method. It is a variant of
+    /// [`FramedRequest`](crate::v1::FramedRequest), which is sent on a connection that carries
+    /// length-prefixed messages without HTTP/2.
     Framed,
-    /// The RPC may also be called through the stream `Multiplex`. Its response must be small, because it
-    /// delays those behind it.
+    /// The RPC may also be called through `Multiplex`, a long-lived gRPC stream that carries many
+    /// calls. Its response must be small, because it delays the responses behind it on that stream.
     Multiplexed,
-    /// The response describes the whole cluster, so a credential that is restricted to a subtree or has
-    /// an identity mapping is refused.
+    /// The response describes the whole cluster, so a credential is refused if it is confined to a
+    /// directory or has its user ids mapped, as with root squash.
     WholeTree,
 }
 
@@ -104,7 +108,8 @@ impl RpcMethod {
 }
 
 const FILE_USERS: Access = Roles(&[Client, Admin]);
-/// The source of a mirror reads its target, and stores chunks there.
+/// Includes `Mirror`, the role with which the source cluster of a mirror reads the target cluster
+/// and stores chunks there.
 const CHUNK_USERS: Access = Roles(&[Client, Admin, Mirror]);
 const CHUNK_READERS: Access = Roles(&[Client, Admin, Mirror, Storage]);
 const ADMINS: Access = Roles(&[Admin]);
@@ -135,10 +140,11 @@ macro_rules! rpc_table {
 
 /// Every RPC. [`RpcMethod::find`] searches from the top, so the busiest services come first.
 pub static RPC_TABLE: &[RpcMethod] = rpc_table! {
-    // The largest requests are commits, and renewals with many pins.
+    // The largest requests are commits, and session renewals that list many open files and uploads.
     MetadataService(32 << 20, []) {
         OpenSession: CHUNK_USERS, "open a session";
-        // A gateway has no session of its own, but clients also probe for the leader with this RPC.
+        // An S3 gateway's credential has no session, but clients also use this RPC to find the
+        // leader.
         RenewSession: Roles(&[Client, Admin, Mirror, S3]), "renew the session";
         CloseSession: CHUNK_USERS, "close the session";
         ReportLoad: FILE_USERS, "report the load";

@@ -1,13 +1,19 @@
-//! What clients and the leader must agree on about space grants.
+//! Definitions for space grants that clients and the leader share.
+//!
+//! A *grant* is an amount of cluster space or quota that the leader promises to a client's session
+//! in advance, so that the client can accept writes without a request. A *pool* is one kind of
+//! space in one subvolume. A client sends *reports* with one *account* for each pool, which says
+//! how much of the grant it has used and how much more it wants. See ADR 0041.
 
 use dfs_types::SubvolumeId;
 
 use crate::v1::{SpaceAccount, SpaceKind};
 
-/// Maximum number of accounts of a report that the leader considers.
+/// Maximum number of accounts in one report that the leader considers.
 pub const SPACE_ACCOUNTS_MAX: usize = 1024;
 
-/// One kind of space, as far as the files of one subvolume can use it.
+/// One kind of space that the files of one subvolume use: cluster storage, or the bytes or inodes
+/// of a quota.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SpacePool {
     /// Determines the unit: bytes or inodes.
@@ -17,7 +23,8 @@ pub struct SpacePool {
 }
 
 impl SpacePool {
-    /// Returns the pools that the files of `subvolume` draw on. No quota applies outside of subvolumes.
+    /// Returns the pools that the files of `subvolume` draw on. No quota applies outside of
+    /// subvolumes.
     pub fn all_of(subvolume: SubvolumeId) -> impl Iterator<Item = Self> {
         [SpaceKind::Storage, SpaceKind::Bytes, SpaceKind::Inodes]
             .into_iter()
@@ -31,8 +38,9 @@ impl SpacePool {
         self.kind == SpaceKind::Storage || self.subvolume != SubvolumeId::NONE
     }
 
-    /// Returns how much a session gets beyond its needs while space is plentiful. A client asks for
-    /// more when half of that is left, so this covers many round trips at full speed.
+    /// Returns the most that a session is granted beyond its needs while space is plentiful, in the
+    /// unit of the pool. A client asks for more when half of this slack is left, and the other half
+    /// lasts for many round trips at full speed.
     #[must_use]
     pub fn slack_max(self) -> u64 {
         match self.kind {

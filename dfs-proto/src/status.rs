@@ -77,7 +77,8 @@ impl From<Status> for RpcError {
             && let Ok(detail) = ErrorDetail::decode(status.details())
             && detail.code != 0
         {
-            // For a code of a later release, the gRPC code tells whether a retry can help.
+            // A later release may send an error code that this release does not know. The gRPC code
+            // then tells whether a retry can help.
             let is_unknown = ErrorCode::from_wire(detail.code).is_none();
             let mut error = Self::from(detail);
             if is_unknown && matches!(status.code(), Code::Unavailable | Code::Unknown) {
@@ -135,7 +136,8 @@ fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::Overloaded
         | ErrorCode::NotEnoughNodes => Code::ResourceExhausted,
         ErrorCode::NotSupported => Code::Unimplemented,
-        // A client that does not know `ClusterTooSmall` must retry, or a `hard` mount would lose data.
+        // An older client that does not know `ClusterTooSmall` sees only the gRPC code. That code
+        // must make it retry, or a `hard` mount would lose data.
         ErrorCode::Unavailable | ErrorCode::ClusterTooSmall => Code::Unavailable,
         ErrorCode::Indeterminate => Code::Unknown,
         ErrorCode::TimedOut => Code::DeadlineExceeded,

@@ -1,4 +1,5 @@
-//! Conversion of commits and name reservations. The state machine validates their ranges and names.
+//! Conversion of file commits, and of the reservations that hold a name until a new file's first
+//! commit. The state machine validates their byte ranges and names.
 
 use std::collections::BTreeSet;
 

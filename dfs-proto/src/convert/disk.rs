@@ -171,7 +171,8 @@ fn scrub_state_to_wire(state: ScrubState) -> v1::ScrubState {
     }
 }
 
-/// Parses the enum from its wire number. A state of a later release counts as waiting.
+/// Parses a scrub state from its wire number. A state that a later release has added is parsed as
+/// `Waiting`.
 ///
 /// # Errors
 /// Fails if the value is unspecified.
@@ -195,7 +196,7 @@ pub fn scrub_action_to_wire(action: ScrubAction) -> v1::ScrubAction {
     }
 }
 
-/// Parses the enum from its wire number.
+/// Parses a scrub action from its wire number.
 ///
 /// # Errors
 /// Fails if the value is unspecified or unknown.

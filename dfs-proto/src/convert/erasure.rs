@@ -9,7 +9,7 @@ use dfs_types::{
 use super::{id_bytes, malformed};
 use crate::{status::RpcError, v1};
 
-/// Parses a 16-byte identifier.
+/// Parses a stripe id, which has 16 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.

@@ -1,4 +1,5 @@
-//! Conversions of leases and recalls.
+//! Conversion of cache leases, which let a client cache metadata, and of the recalls with which the
+//! leader revokes them.
 
 use bytes::Bytes;
 use dfs_lease::{DentryName, ExclusiveLease, ExclusiveMode, LeaseKey, Recall};
@@ -6,7 +7,8 @@ use dfs_types::{InodeId, SubvolumeId};
 
 use crate::v1::{self, recall::Kind};
 
-/// Encodes the lease that covers some attributes.
+/// Encodes the lease under which a client may cache an inode's attributes. The result is the number
+/// of the leased inode or directory, or 0 for no lease.
 #[must_use]
 pub fn lease_to_wire(key: Option<LeaseKey>) -> u64 {
     key.map_or(0, |key| key.ino().0)
@@ -32,7 +34,8 @@ pub fn exclusive_lease_to_wire(dir: InodeId, lease: ExclusiveLease) -> v1::Exclu
     }
 }
 
-/// Decodes an exclusive lease with its directory. Returns `None` if it has no claim.
+/// Decodes an exclusive lease with its directory. Returns `None` if the message lacks the claim,
+/// which is the fencing token that the client must send with its changes to the directory.
 #[must_use]
 pub fn exclusive_lease(wire: &v1::ExclusiveLease) -> Option<(InodeId, ExclusiveLease)> {
     let mode = if wire.allows_write_behind {
@@ -63,7 +66,7 @@ impl From<&Recall> for v1::Recall {
     }
 }
 
-/// An unknown kind recalls everything.
+/// A kind that a later release has added is parsed as `All`, which recalls every lease.
 impl From<&v1::Recall> for Recall {
     fn from(wire: &v1::Recall) -> Self {
         let ino = InodeId(wire.ino);

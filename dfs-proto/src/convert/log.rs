@@ -1,4 +1,4 @@
-//! Builds and parses the messages of log commands.
+//! Builds and parses the messages of the commands in the Raft log.
 
 use dfs_types::{ChunkId, InodeId, NodeId, SessionId, StripeId, SubvolumeId};
 

@@ -1,11 +1,15 @@
-//! What follows from the records of mirrors and backups.
+//! Accessors for the messages that describe mirrors and backups.
+//!
+//! A mirror is a read-only copy of a subvolume in another cluster. Its *source* sends snapshots to
+//! its *target*, each as a stream of differences from the previous one. A backup sends the same
+//! stream to a *repository* in a directory or an S3 bucket.
 
 use dfs_types::{retention::PERIODIC_DEFAULT, subvolume::SnapshotSchedule};
 
 use crate::v1;
 
 const SECOND_NS: i64 = 1_000_000_000;
-/// The least time by which a transfer may be late, in seconds.
+/// A transfer is not reported as overdue until it is at least this many seconds late.
 const GRACE_MIN_S: i64 = 300;
 
 impl v1::MirrorProgress {
@@ -19,7 +23,8 @@ impl v1::MirrorProgress {
         now_ns.saturating_sub(since_ns).max(0)
     }
 
-    /// Whether the next snapshot is scheduled, and is late by one interval and by five minutes.
+    /// Whether snapshots are scheduled, and the next one is late by more than one interval or five
+    /// minutes, whichever is longer.
     #[must_use]
     pub fn is_overdue(self, now_ns: i64) -> bool {
         let interval_s = i64::from(self.interval_s);
@@ -35,14 +40,16 @@ impl v1::MirrorSource {
         self.periodic.map_or(PERIODIC_DEFAULT, Into::into)
     }
 
-    /// The files of the repository that cannot be restored, if the last run has found any.
+    /// A description of the files in the repository that cannot be restored, if the last run has
+    /// found any.
     #[must_use]
     pub fn damage(&self) -> Option<&str> {
         let condition = self.condition.as_ref()?;
         Some(condition.damage.as_str()).filter(|damage| !damage.is_empty())
     }
 
-    /// When a scheduled run last verified its share of the repository; 0 if none has.
+    /// When a scheduled run last verified a part of the repository, in nanoseconds since the Unix
+    /// epoch; 0 if no run has.
     #[must_use]
     pub fn verified_ns(&self) -> i64 {
         self.condition
@@ -52,7 +59,8 @@ impl v1::MirrorSource {
 }
 
 impl v1::MirrorStatus {
-    /// The mirror from the subvolume with an empty string, and its backups with their URLs.
+    /// Returns the destinations to which the subvolume is sent, each with its key: the empty string
+    /// for the mirror, and the repository's URL for a backup.
     pub fn sources(&self) -> impl Iterator<Item = (&str, &v1::MirrorSource)> {
         let backups = self
             .backups
@@ -61,7 +69,7 @@ impl v1::MirrorStatus {
         self.source.iter().map(|source| ("", source)).chain(backups)
     }
 
-    /// One of [`Self::sources`].
+    /// Returns the element of [`Self::sources`] whose key is `repository`.
     #[must_use]
     pub fn source_for(&self, repository: &str) -> Option<&v1::MirrorSource> {
         self.sources()
@@ -74,7 +82,8 @@ impl v1::MirrorStatus {
         self.target.as_ref()?.progress
     }
 
-    /// Whether the verification of `backup` is overdue, like a transfer.
+    /// Whether the verification of `backup` is overdue, by the rule of
+    /// [`v1::MirrorProgress::is_overdue`].
     #[must_use]
     pub fn is_unverified(&self, backup: &v1::MirrorSource) -> bool {
         let verification = v1::MirrorProgress {
@@ -84,8 +93,8 @@ impl v1::MirrorStatus {
         self.records_conditions && verification.is_overdue(self.now_ns)
     }
 
-    /// Whether any transfer from or to the subvolume is overdue or incomplete, or a backup has failed or is
-    /// unverified.
+    /// Whether any transfer from or to the subvolume is overdue or incomplete, or a backup has
+    /// failed or is unverified.
     #[must_use]
     pub fn needs_attention(&self) -> bool {
         let is_unhealthy = |backup: &v1::MirrorSource| {
@@ -100,7 +109,8 @@ impl v1::MirrorStatus {
 }
 
 impl v1::MirrorTarget {
-    /// The key in `incomplete_files` that stands for the files which did not fit. No inode has this number.
+    /// A key in `incomplete_files` whose presence means that more files lack data than the map has
+    /// room for. No inode has this number.
     pub const UNLISTED_FILES_KEY: u64 = 0;
 
     /// The inode number and the number of lost extents of each file that `incomplete_files` lists.
@@ -124,7 +134,8 @@ impl v1::MirrorTarget {
         self.periodic.map_or(PERIODIC_DEFAULT, Into::into)
     }
 
-    /// Whether the leader has work to do, until which the target accepts no stream.
+    /// Whether the leader is still promoting the target, finishing a received snapshot, or
+    /// rewinding the target to an earlier snapshot. Until it is done, the target accepts no stream.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.is_promoting
@@ -136,7 +147,8 @@ impl v1::MirrorTarget {
 }
 
 impl v1::MirrorTransfer {
-    /// The snapshot that is being received; `None` for a rewind.
+    /// The snapshot that is being received; `None` if the transfer rewinds the target to an earlier
+    /// snapshot.
     #[must_use]
     pub fn incoming(&self) -> Option<&v1::IncomingSnapshot> {
         match self.goal.as_ref()? {
@@ -147,7 +159,7 @@ impl v1::MirrorTransfer {
 }
 
 impl v1::StreamRecord {
-    /// The most that the record adds to the bytes of a file.
+    /// An upper bound on the number of bytes that the record adds to a file.
     #[must_use]
     pub fn added_bytes_max(&self) -> u64 {
         let Some(v1::stream_record::Kind::Range(range)) = &self.kind else {

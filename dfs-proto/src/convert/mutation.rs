@@ -2,6 +2,9 @@
 //!
 //! The leader puts the operation of a `Mutate` request into the Raft log without converting it, and
 //! the state machine applies that message.
+//!
+//! A *batch* is an operation that carries several *logged changes*. These are changes that a client
+//! with `write_behind` has already completed locally, and queued for the leader.
 
 use dfs_types::{ChunkRef, ErrorCode, InodeId, commit::LOGGED_CHANGES_MAX};
 
@@ -11,9 +14,11 @@ use crate::{
     v1::{self, mutate_request::Op},
 };
 
-/// Maximum number of directories on which a logged change depends: those of a rename.
+/// Maximum number of directories on which a logged change depends. A rename needs the most: its two
+/// parents, and the source and the target if they are directories.
 const CLAIMS_PER_CHANGE_MAX: usize = 4;
-/// Maximum length of `Rmdir::subdirectories`. The 50 lifecycle rules of a bucket are at most 32 levels deep.
+/// Maximum length of `Rmdir::subdirectories`. The S3 gateway lists the directories of a bucket's
+/// lifecycle rules there: at most 50 rules, each at most 32 levels deep.
 const SUBDIRECTORIES_MAX: usize = 2048;
 
 impl Op {
@@ -70,7 +75,8 @@ impl Op {
             Self::Unlink(v1::Unlink { caller_uid, .. })
             | Self::Rmdir(v1::Rmdir { caller_uid, .. })
             | Self::Rename(v1::Rename { caller_uid, .. }) => std::mem::take(caller_uid),
-            // The client has checked its logged changes itself, under exclusive leases.
+            // The leader need not check the sticky bit for logged changes. The client has checked
+            // it, while it had the directories leased exclusively.
             Self::Batch(batch) => {
                 for change in &mut batch.changes {
                     if let Some(v1::MutateRequest { op: Some(op), .. }) = &mut change.request {
@@ -117,13 +123,15 @@ impl v1::Batch {
 }
 
 impl v1::LoggedChange {
-    /// Returns the operation, or `None` if the change commits the next file of its batch.
+    /// Returns the operation, or `None` if the change is the commit of the next file in the batch's
+    /// `files`.
     #[must_use]
     pub fn op(&self) -> Option<&Op> {
         self.request.as_ref()?.op.as_ref()
     }
 
-    /// Returns the leased number of a new directory or symbolic link.
+    /// Returns the inode number of a new directory or symbolic link, which the client has taken
+    /// from the range that is leased to its session.
     #[must_use]
     pub fn new_inode(&self) -> Option<InodeId> {
         (self.new_ino != 0).then_some(InodeId(self.new_ino))

@@ -55,7 +55,7 @@ pub fn role(wire: i32) -> Result<Role, RpcError> {
     }
 }
 
-/// Parses a 16-byte identifier.
+/// Parses a credential id, which has 16 bytes.
 ///
 /// # Errors
 /// Fails if the length is wrong.
@@ -63,7 +63,8 @@ pub fn credential_id(bytes: &[u8]) -> Result<CredentialId, RpcError> {
     CredentialId::from_slice(bytes).ok_or_else(|| malformed("credential id"))
 }
 
-/// Parses a scope.
+/// Parses the scope of a credential: the directory to which it is confined, whether it is
+/// read-only, and how its user ids are mapped.
 ///
 /// # Errors
 /// Fails if the scope is absent, because the default would grant everything, or if its path is

@@ -61,7 +61,8 @@ pub fn storage_class_to_wire(class: Option<StorageClass>) -> String {
     class.map(|class| class.to_string()).unwrap_or_default()
 }
 
-/// Converts a policy for a record, which must keep the encoding of release 0.2.0 if it sets nothing.
+/// Converts a storage class policy for a stored record. Returns `None` for a policy that sets
+/// nothing, so that the record keeps the encoding that release 0.2.0 gave it.
 #[must_use]
 pub fn class_policy_if_set(policy: ClassPolicy) -> Option<v1::ClassPolicy> {
     (policy != ClassPolicy::default()).then(|| policy.into())

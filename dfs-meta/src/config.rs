@@ -24,7 +24,7 @@ const LOG_FILE_SIZE_MIN: u64 = 64 << 10;
 const LOG_FILE_SIZE_MAX: u64 = 1 << 30;
 /// Minimum of `--cache-size` in bytes.
 const CACHE_SIZE_MIN: u64 = 1 << 20;
-/// Shorter certificates could expire between two refreshes.
+/// Minimum of `--certificate-lifetime`. Shorter certificates could expire between two refreshes.
 const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
 
 /// One entry of `--peers`.
@@ -172,16 +172,16 @@ pub struct Config {
     #[command(flatten)]
     pub daemon: DaemonOptions,
 
-    /// The highest feature version that this node supports. Not an option: a test lowers it to get the
-    /// behavior of an earlier release.
+    /// The highest feature version that this node supports. Not an option: a test lowers it to get
+    /// the behavior of an earlier release.
     #[arg(skip = dfs_fsm::FEATURE_VERSION_MAX)]
     pub feature_version_max: u32,
-    /// The memory that the process may use in bytes, or 0 if it is unknown. Not an option: the program
-    /// sets it, so that a node in a test does not depend on the machine.
+    /// The memory that the process may use in bytes, or 0 if it is unknown. Not an option: the
+    /// program sets it, so that a node in a test does not depend on the machine.
     #[arg(skip)]
     pub usable_memory_bytes: u64,
-    /// Limits of the log that the leader keeps for its followers. Not an option: the program derives
-    /// them from the memory of its machine, and the simulation lowers them.
+    /// Limits of the log that the leader keeps for its followers. Not an option: the program
+    /// derives them from the memory of its machine, and the simulation lowers them.
     #[arg(skip)]
     pub log_retention: LogRetention,
 }
@@ -194,13 +194,15 @@ pub const DAEMON: Daemon = Daemon {
     quiet_crates: &["openraft", "h2"],
     max_blocking_threads: Some(64),
     default_worker_threads,
-    // Planners and cache misses hand the worker over with `block_in_place`.
+    // Background planners and store cache misses block with `block_in_place`, which needs the
+    // multi-threaded scheduler even with one worker.
     single_worker_scheduler: SingleWorkerScheduler::MultiThread,
 };
 
-/// Leaves one core to the threads that write the log and the checkpoints. With two cores that also
-/// avoids wake-ups between workers, which would cost more than the second worker gains. Beyond the
-/// maximum, the thread that applies the log is the limit.
+/// Returns one worker thread per core, but leaves one core to the threads that write the Raft log
+/// and the store's checkpoints. On two cores, a single worker also avoids wake-ups between workers,
+/// which would cost more than a second worker gains. More than 16 workers do not help, because the
+/// one thread that applies the log is then the bottleneck.
 fn default_worker_threads() -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores - 1).clamp(1, 16) as u16

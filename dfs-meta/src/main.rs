@@ -29,8 +29,9 @@ fn main() -> ExitCode {
         config.usable_memory_bytes = memory_bytes;
         config.log_retention = LogRetention::with_memory(memory_bytes);
     }
-    // A restore creates the directory without reading the configuration. If the identity file is
-    // unusable, opening the directory reports that.
+    // The Raft id in the data directory overrides the configured id, because a restore creates the
+    // directory without reading the configuration. If the identity file is unusable, opening the
+    // directory reports that.
     if let Ok(Some(raft_id)) = dfs_raft::stored_raft_id(&config.data_dir) {
         config.raft_id = Some(raft_id);
     }
@@ -38,8 +39,9 @@ fn main() -> ExitCode {
     DAEMON.run(&config.daemon, |shutdown| serve(&config, shutdown))
 }
 
-/// Pages of the store's cache are allocated on whichever thread has a miss. With several glibc arenas,
-/// each could grow to the size of the cache, because memory freed in one cannot be reused by another.
+/// Pages of the store's cache are allocated on whichever thread has a miss. With several glibc
+/// arenas, each could grow to the size of the cache, because memory freed in one cannot be reused
+/// by another.
 fn use_one_allocator_arena() {
     // The result is ignored, because the option only affects memory use.
     // SAFETY: mallopt only sets a parameter of the allocator, and no other thread runs yet.

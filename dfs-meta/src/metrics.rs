@@ -75,7 +75,8 @@ pub(crate) fn register(registry: &mut Registry, raft: RaftHandle, controller: le
     });
 }
 
-/// The label is the id of the subvolume, because its path would have to be read from disk.
+/// Collects the metrics of mirrors and data backups. They are labeled with the id of the subvolume,
+/// because its path would have to be read from disk.
 fn collect_mirrors(collector: &mut MetricWriter<'_>, raft: &RaftHandle) {
     let now_ns = raft.now_ns();
     let mut sides = Vec::new();

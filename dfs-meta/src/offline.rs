@@ -75,7 +75,8 @@ enum OfflineCommand {
     },
 }
 
-/// Data directories store the epoch as a signed number.
+/// Parses `--epoch-above`. The range is limited because data directories store the cluster epoch as
+/// a signed number.
 fn epoch_parser() -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(..1 << 62)
 }

@@ -21,7 +21,8 @@ const BACKOFF: BackoffPolicy = BackoffPolicy {
 /// How often the local state is checked for new members and a new trust bundle.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns a client that starts its search at this node, which names the leader once it is a member.
+/// Returns a client for the leader. It asks this node first, which can name the leader once it is a
+/// member of the cluster.
 pub(crate) fn leader_client(
     config: &Config,
     credentials: &Credentials,
@@ -29,8 +30,8 @@ pub(crate) fn leader_client(
     let mut candidates = vec![config.daemon.advertised()];
     candidates.extend(config.peers.iter().map(|peer| peer.address.clone()));
     candidates.extend(config.join.iter().cloned());
-    // Behind NAT, a node may not reach its own advertised address. Linux connects a wildcard address
-    // to the local machine.
+    // Behind NAT, a node may not reach its own advertised address. Linux connects a wildcard
+    // address to the local machine.
     if config.daemon.listen.port() != 0 {
         candidates.push(config.daemon.listen.to_string());
     }
@@ -55,7 +56,8 @@ pub(crate) async fn run(raft: RaftHandle, leader: LeaderClient) -> Infallible {
     }
 }
 
-/// Also keeps the voters of `leader` current.
+/// Returns when this node has applied a new trust bundle. Meanwhile, keeps the addresses of the
+/// voters in `leader` current.
 async fn wait_for_new_bundle(raft: &RaftHandle, leader: &LeaderClient) {
     let version = || raft.read_local(|state| state.cluster().security().bundle_version());
     let initial_version = version();

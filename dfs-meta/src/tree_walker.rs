@@ -28,8 +28,8 @@ impl OpenDirectory {
     }
 }
 
-/// The position of a traversal. It holds no state, so a long traversal can continue in a newer one. It
-/// may then miss or repeat the entries that have been moved.
+/// The position of a traversal. It holds no `MetaState`, so a long traversal can continue in a
+/// newer copy of the state. The traversal may then miss or repeat the entries that have been moved.
 pub(crate) struct TreeCursor {
     stack: Vec<OpenDirectory>,
 }
@@ -77,8 +77,8 @@ impl TreeCursor {
     }
 }
 
-/// Yields the attributes of an inode and of every entry below it, in an immutable copy of the state. An
-/// inode with several names is yielded once for each.
+/// Yields the attributes of an inode and of every entry below it, in an immutable copy of the
+/// state. An inode with several names is yielded once for each.
 pub(crate) struct TreeWalker {
     state: MetaState,
     cursor: TreeCursor,

@@ -1,7 +1,8 @@
 //! Follower reads: requests with a [`ReadBound`], which any node serves from its local state.
 //!
-//! They run the same handlers as linearizable reads, with the same checks of scope, permissions and
-//! revocation, on a copy of the service whose [`MetaService::read_state`] applies the bound.
+//! The bound limits how stale that state may be. These requests run the same handlers as
+//! linearizable reads, with the same checks of access rights and revocation, on a copy of the
+//! service whose [`MetaService::read_state`] applies the bound.
 
 use dfs_proto::{
     rpc_table::{RpcMethod, RpcProperty},
@@ -14,7 +15,8 @@ use super::{MetaService, invalid};
 
 /// Returns a copy of `service` that applies the bound in a request's `metadata`, if there is one.
 ///
-/// Checks the bound at once, so that the check for revocation that follows is within it too.
+/// The bound is checked at once, because the dispatcher next checks whether the caller's credential
+/// is revoked, and the state for that check must be within the bound too.
 pub(super) async fn admit(
     service: &MetaService,
     metadata: &MetadataMap,
@@ -34,8 +36,9 @@ pub(super) async fn admit(
     Ok(Some(bounded))
 }
 
-/// Adds the receipt to the result of a request that has a bound. The position is taken after the
-/// handler has run, so it covers everything that the handler has read.
+/// If the request has a bound, adds a read receipt to the result, which tells the client how far
+/// this node has applied the Raft log. That position is taken after the handler has run, so it
+/// covers everything that the handler has read.
 pub(super) fn add_receipt<R>(service: &MetaService, result: &mut Result<Response<R>, Status>) {
     if service.read_bound.is_some() {
         service.raft.read_receipt().write(match result {

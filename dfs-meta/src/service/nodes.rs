@@ -193,9 +193,10 @@ pub(super) async fn handle_report_repair_result(
     })
 }
 
-/// Returns the incarnation as the metadata records it: a hash of the caller's credential and the
-/// number that the node has sent. A request with another credential therefore never matches the
-/// record, and a machine that has joined again must register again.
+/// Returns the incarnation (the random id of one run of a storage node) as the metadata records it:
+/// a hash of the caller's credential and the `incarnation` that the node has sent. A request with
+/// another credential therefore never matches the record, and a machine that has joined again must
+/// register again.
 pub(super) fn bound_incarnation(credential: CredentialId, incarnation: u64) -> u64 {
     let hash = sha256(&[&credential.0[..], &incarnation.to_be_bytes()].concat());
     u64::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes"))
@@ -255,7 +256,7 @@ fn commands_to_wire(service: &MetaService, commands: NodeCommands) -> v1::Heartb
     }
 }
 
-/// Returns `None` if the target is not registered.
+/// Converts a job that copies a replica. Returns `None` if the target node is not registered.
 fn copy_to_wire(state: &MetaState, job: &Job, copy: &CopySpec) -> Option<v1::RepairJob> {
     Some(v1::RepairJob {
         job_id: job.id(),
@@ -328,7 +329,8 @@ fn stripe_job_to_wire(state: &MetaState, job: &Job, spec: &StripeSpec) -> v1::St
     }
 }
 
-/// A malformed result fails only its job. Rejecting the heartbeat would make the node resend it.
+/// Converts the result of a compaction or erasure coding job. A malformed result fails only its
+/// job, because rejecting the whole heartbeat would make the node resend the result.
 fn derivation_result(wire: v1::DerivationResult) -> (u64, Result<DerivedChunks, RpcError>) {
     let result = match wire.outcome {
         Some(Outcome::Chunk(chunk)) => ChunkRef::try_from(chunk).map(DerivedChunks::Compacted),
@@ -371,7 +373,8 @@ fn registration(
              bytes"
         )));
     }
-    // Names are unique among running nodes, so one credential cannot pose as several of them.
+    // The name must be that of the credential. Names are unique among running nodes, so one
+    // credential then cannot pose as several nodes.
     let credential = caller.credential();
     if request.name != credential.name {
         let message = format!(
@@ -465,7 +468,8 @@ fn heartbeat(caller: &Caller, request: v1::HeartbeatRequest) -> Result<Heartbeat
         disk_events: request
             .disk_events
             .into_iter()
-            // An event of a later release would be resent with every heartbeat.
+            // Skip events of a kind that only a later release knows. If they failed the heartbeat,
+            // the node would resend them with every heartbeat.
             .filter(|event| event.kind.is_some())
             .map(TryInto::try_into)
             .collect::<Result<_, _>>()?,

@@ -14,12 +14,13 @@ use crate::leader::{LeaderError, scan_budget::ScanBudget};
 
 /// Maximum duration of a step, and thus the interval of progress responses.
 const STEP_TIME_MAX: Duration = Duration::from_millis(500);
-/// A scan is aborted if the client stalls for this long, because the store cannot reuse pages while
-/// a copy of the state refers to them.
+/// A scan is aborted if the client reads nothing for this long, because the metadata store cannot
+/// reuse disk pages while a copy of the state refers to them.
 const STALL_MAX: Duration = Duration::from_secs(600);
 
-/// Calls `step` repeatedly and streams its results. `step` must return when its budget is exhausted,
-/// and returns the last response as `Break`. The stream of an aborted scan lacks that response.
+/// Calls `step` repeatedly and streams its results. `step` must return when its budget is
+/// exhausted, and returns the last response as `Break`. The stream of an aborted scan lacks that
+/// response.
 pub(super) fn spawn<T, F>(mut step: F) -> ResponseStream<T>
 where
     T: Send + 'static,

@@ -1,4 +1,7 @@
-//! Online backups: streams a point-in-time copy of the state, and holds its chunks.
+//! Online metadata backups: streams a point-in-time copy of the metadata state to the client.
+//!
+//! A backup contains no file data. It places a *hold* on the chunks that it refers to, which keeps
+//! garbage collection from deleting them for a period that the client chooses.
 
 use std::{
     io::{self, Write},
@@ -22,8 +25,8 @@ use crate::service::{MetaService, ResponseStream, security::audit_trail};
 const PART_BYTES: usize = 1 << 20;
 /// Maximum number of messages buffered for the client.
 const QUEUE_PARTS: usize = 4;
-/// The backup is aborted if the client stalls for this long, because the store cannot reuse the
-/// pages of the frozen state.
+/// The backup is aborted if the client reads nothing for this long, because the metadata store
+/// cannot reuse its disk pages while the backup's copy of the state refers to them.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 type Part = Result<v1::BackupPart, Status>;
@@ -88,7 +91,8 @@ async fn freeze_for_backup(
         let begin = Command::BeginBackupHoldS(hold_s);
         service.controller.apply(begin).await?;
         let frozen = service.raft.clone_state();
-        // The hold does not cover the chunks of a later generation.
+        // A hold covers the chunks up to the chunk generation in which it began. If a new
+        // generation has started since, the copy may have chunks that are not held, so try again.
         if frozen.0.chunks().backup_holds().generation() == generation {
             return Ok(frozen);
         }
@@ -128,7 +132,7 @@ pub(crate) async fn handle_release_backups(
     })
 }
 
-/// Returns the space that only backups hold.
+/// Returns the space of the chunks that are kept only because a backup holds them.
 pub(super) fn held_space(counters: ClusterCounters) -> v1::SpaceUsage {
     v1::SpaceUsage {
         files: 0,

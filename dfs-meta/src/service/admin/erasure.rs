@@ -70,7 +70,7 @@ pub(crate) async fn handle_erasure_status(
     })
 }
 
-/// Returns the settings that apply to a subvolume, none of them absent.
+/// Returns the erasure coding settings that apply to a subvolume, with inherited values filled in.
 pub(crate) fn effective_policy(state: &MetaState, id: SubvolumeId) -> v1::ErasurePolicy {
     let policy = ErasurePolicy {
         mode: Some(state.chunks().erasure_scheme_of(id).into()),

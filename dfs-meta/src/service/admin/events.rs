@@ -57,7 +57,8 @@ fn page(state: &MetaState, request: &v1::ListEventsRequest) -> v1::ListEventsRes
         0 => PAGE_MAX,
         limit => limit.min(PAGE_MAX),
     };
-    // A cursor from before a restore may be ahead of the log and must not hide new events.
+    // A cursor from before a metadata restore may be beyond the end of the event log. Clamp it, or
+    // it would hide new events.
     let after = request.after.min(state.cluster().events().last_seq());
     let matches_filter = |event: &&Event| {
         event.at_ns >= request.since_ns

@@ -1,4 +1,5 @@
-//! Load reports from clients, and `GetLoad`.
+//! `ReportLoad`, with which clients report their I/O activity, and `GetLoad`, which returns the
+//! busiest clients, directories and storage nodes.
 
 use std::time::Instant;
 
@@ -43,7 +44,8 @@ pub(crate) async fn handle_report_load(
             session,
             report,
             |ino| state.namespace().parent_of(ino),
-            // Not a denial for the audit log: the directory may just have been moved or removed.
+            // An unreachable directory is skipped without an entry in the audit log, because it may
+            // just have been moved or removed.
             |dir| checker.check_reachable(dir).is_ok(),
             Instant::now(),
         )

@@ -28,12 +28,12 @@ fn find_member(raft: &RaftHandle, name: &str) -> Option<Member> {
         .find(|member| member.name == name)
 }
 
-/// Returns the Raft id for the metadata node `name`, which is joining. A member keeps its id, so that
-/// it can recover from the loss of its disk.
+/// Returns the Raft id for the metadata node `name`, which is joining. A member keeps its id, so
+/// that it can recover from the loss of its disk.
 ///
-/// A new id is random, because the membership does not show which ids other nodes have obtained and
-/// not used yet. It lies above the ids that names such as `meta-2` imply, and within the integers that
-/// every JSON parser represents exactly.
+/// A new id is random, because other joining nodes may have obtained ids that are not in the
+/// membership yet. The id lies above the ids that names such as `meta-2` imply, and within the
+/// integers that every JSON parser represents exactly.
 pub(crate) fn assign_raft_id(raft: &RaftHandle, name: &str) -> u64 {
     match find_member(raft, name) {
         Some(member) => member.raft_id,
@@ -46,7 +46,7 @@ pub(crate) fn assign_raft_id(raft: &RaftHandle, name: &str) -> u64 {
 pub(super) fn unadded_meta_nodes(raft: &RaftHandle, state: &MetaState) -> Vec<v1::Credential> {
     let security = state.cluster().security();
     let is_unadded = |credential: &Credential| {
-        // The audit event of a join begins with the credential.
+        // In the audit event of a join, the `caller` text begins with the new credential.
         let joiner = credential.to_string();
         let events = state.cluster().events().after(0);
         events.fold(false, |is_unadded, event| match &event.kind {
@@ -104,8 +104,8 @@ fn removal_delay(service: &MetaService, leaving_name: &str) -> Duration {
         .members()
         .into_iter()
         .filter(|status| status.voter && status.member.name != leaving_name);
-    // A member that joined before the oldest event is known everywhere. If no member remains, Raft
-    // rejects the change anyway.
+    // A member without a `MemberAdded` event joined before the oldest retained event, so all nodes
+    // and clients know it. If no member remains, Raft rejects the change anyway.
     let since_ns = remaining_voters
         .map(|status| join_times_ns.get(&status.member.name).copied().unwrap_or(0))
         .min()
@@ -217,15 +217,16 @@ pub(crate) async fn handle_transfer_leader(
     caller: &Caller,
     request: v1::TransferLeaderRequest,
 ) -> Result<v1::TransferLeaderResponse, RpcError> {
-    // Recorded first, because this node can record nothing once it has stepped down.
+    // The audit event is recorded before the transfer, because this node can propose nothing once
+    // it has stepped down.
     service.raft.read_linearizable(|_| ()).await?;
     let action = match find_member(&service.raft, &request.to) {
         Some(target) => format!("requested a leader transfer to {}", target.name),
         None => "requested a leader transfer".to_owned(),
     };
     audit_trail::record(service, caller, action).await;
-    // Spawned so that it survives cancellation: an interrupted transfer leaves a leader without
-    // a lease.
+    // Spawned so that the transfer continues if the request is cancelled. An interrupted transfer
+    // would leave this node as the leader, but without its read lease.
     let raft = service.raft.clone();
     let done = tokio::spawn(async move {
         let to = Some(request.to.as_str()).filter(|name| !name.is_empty());

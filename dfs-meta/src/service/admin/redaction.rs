@@ -1,13 +1,14 @@
 //! Removes the names of files and directories from the cluster status.
 //!
-//! A storage node may read the health, but must not learn anything about the namespace. The entries stay
-//! in the status, so the same health checks fail for every reader.
+//! A storage node may read the cluster's health, but must not learn anything about the namespace.
+//! Only the names are replaced, and the entries that contain them stay in the status, so the same
+//! health checks fail for every reader.
 
 use bytes::Bytes;
 use dfs_proto::v1;
 use dfs_types::credential::AccessScope;
 
-/// Replaces a path, or a text that may contain one.
+/// The placeholder for a path, or for a text that may contain a path.
 const HIDDEN: &str = "(hidden)";
 
 /// Replaces every path in `status`, and every text that may contain one.
@@ -81,7 +82,8 @@ fn hide_path(path: &mut Bytes) {
     *path = Bytes::from_static(HIDDEN.as_bytes());
 }
 
-/// An empty text stays empty, because it means that there is no problem.
+/// Replaces `text` with the placeholder. An empty text stays empty, because it means that there is
+/// no problem.
 fn hide_text(text: &mut String) {
     if !text.is_empty() {
         HIDDEN.clone_into(text);

@@ -1,4 +1,4 @@
-//! Repair status, queue and limits.
+//! The RPCs that show the status and the queue of re-replication, and set its limits.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -175,7 +175,8 @@ pub(crate) async fn handle_set_repair_limits(
     })
 }
 
-/// Returns a report that is exact as of now, unless that would take a long scan.
+/// Returns a redundancy report that is exact as of now, or an older report if updating it would
+/// take a long scan.
 async fn current_report(
     service: &MetaService,
     leader: &Leader,
@@ -211,7 +212,7 @@ fn limits_to_wire(limits: RepairLimits) -> v1::RepairLimits {
     }
 }
 
-/// Combines the measurements of the job table with the redundancy statistics.
+/// Combines the leader's measurements of repair jobs with the redundancy statistics.
 pub(super) fn repair_progress(
     leader: &Leader,
     redundancy: &RedundancyStats,

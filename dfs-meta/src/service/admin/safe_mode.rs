@@ -1,4 +1,5 @@
-//! The RPCs with which an administrator stops, resumes and confirms deletions.
+//! The RPCs with which an administrator enters and leaves safe mode, and confirms that orphan
+//! replicas may be deleted. In safe mode, clients cannot make changes and no replica is deleted.
 
 use dfs_fsm::{ApplyError, Command, MetaState};
 use dfs_proto::{
@@ -27,7 +28,9 @@ pub(crate) async fn handle_safe_mode(
         SafeModeAction::Enter => {
             let reason = sanitize(&request.reason);
             let command = Command::EnterSafeMode(reason);
-            // An emergency does not wait for a log that is stuck. That is applied after safe mode.
+            // Recall the exclusive leases, so that clients first send the changes in their
+            // write-behind logs. Safe mode may be an emergency, so wait only for one lease term. A
+            // write-behind log that takes longer is applied when safe mode has ended.
             let _pause =
                 tokio::time::timeout(dfs_lease::LEASE_TERM, leader.leases().pause_exclusive())
                     .await;

@@ -51,7 +51,7 @@ const USERS_MAX: usize = 1000;
 const OVERDUE_MIRRORS_MAX: usize = 100;
 /// Maximum number of subvolumes with suspended expiry in the status.
 const SUSPENDED_EXPIRY_MAX: usize = 100;
-/// Maximum number of clients with an unhealthy log that the status lists.
+/// Maximum number of clients with an unhealthy write-behind log that the status lists.
 const UNHEALTHY_CLIENTS_MAX: usize = 100;
 
 /// Approximate overhead of a replica on disk, without its block checksums.
@@ -337,7 +337,9 @@ pub(crate) async fn handle_file_users(
     })
 }
 
-/// Returns the bytes of a file that need a copy, and those of them that lack redundancy.
+/// Returns two byte counts for a file that shares chunks with other subvolumes: the bytes that must
+/// be copied because their chunks follow another policy than the file, and the part of those bytes
+/// whose chunks tolerate fewer failures than the file's policy requires.
 fn count_off_policy_bytes(state: &MetaState, ino: InodeId) -> (u64, u64) {
     let view = state.chunks().cloned_files();
     let Some(subvolume) = view.target_of(ino).filter(|_| view.policies_differ()) else {
@@ -449,7 +451,7 @@ pub(super) fn node_to_wire(
         AdminState::InService => (v1::AdminState::InService, 0),
         AdminState::Draining => (v1::AdminState::Draining, 0),
         // A drained node can receive replicas again as a last resort. It counts as draining until
-        // they have moved.
+        // those replicas have moved away.
         AdminState::Drained if to_drain.chunks > 0 && node.health != NodeLiveness::Dead => {
             (v1::AdminState::Draining, 0)
         }
@@ -561,7 +563,8 @@ fn reclaimable_to_wire(
 }
 
 /// Returns the bytes that storage nodes use beyond their recorded replicas, as of their last
-/// heartbeats. This includes the unused parts of segments.
+/// heartbeats. This includes the unused parts of the segment files in which nodes pack small
+/// chunks.
 fn untracked_bytes(
     state: &MetaState,
     nodes: &[StorageNode],

@@ -1,4 +1,7 @@
 //! The leader's part in committing files: limits, checks of the uploaded chunks, and the results.
+//!
+//! A client uploads chunks to storage nodes, and then *commits* them: it sends a mutation that
+//! makes them part of its files. One mutation can commit several files.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -64,8 +67,9 @@ fn check_commit_size(commits: &[v1::FileCommit]) -> Result<(), RpcError> {
              {COMMIT_FILES_MAX}, {COMMIT_CHUNKS_MAX} and {COMMIT_EDITS_MAX}; split the commit"
         )));
     }
-    // Each of these names is locked under the mutex of the reservations, for which all tenants wait.
-    // The error is `TooLarge` because a client responds to that by sending its files separately.
+    // A new file can list names of files that it supersedes. The leader locks each of these names
+    // while it holds the mutex of the name reservations, for which all clients wait. The error is
+    // `TooLarge` because a client responds to that code by committing its files separately.
     let superseded: usize = commits
         .iter()
         .filter_map(|file| file.create.as_ref()?.supersedes.as_ref())
@@ -105,7 +109,7 @@ fn check_page_size(request: &v1::Receive) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// What the leader remembers about the files of a mutation until that is applied.
+/// What the leader remembers about the files of a mutation until the mutation is applied.
 #[derive(Default)]
 pub(crate) struct AdmittedFiles {
     refused: RefusedFiles,
@@ -132,7 +136,8 @@ impl AdmittedFiles {
         else {
             return Self::admit_files(service, caller, leader, id, mutation.op.files_mut()).await;
         };
-        // The chunks of a page are checked like those of a commit to the top directory of the target.
+        // A page of a snapshot transfer, which a mirror receives, also has new chunks. They are
+        // checked like the chunks of a commit to the top directory of the mirror's target.
         let mut files = [v1::FileCommit {
             ino: *root,
             chunks: std::mem::take(&mut page.chunks),
@@ -170,23 +175,24 @@ impl AdmittedFiles {
         })
     }
 
-    /// Tells the replica tracker about the incomplete chunks of the files for whose index
-    /// `is_committed` holds.
+    /// Tells the replica tracker that the under-replicated chunks of some files are now committed.
+    /// `is_committed` selects the files by their index in the mutation.
     pub(super) fn notify_committed(&self, leader: &Leader, is_committed: impl Fn(usize) -> bool) {
         let chunks = self.incomplete_chunks.iter();
         let chunks = chunks.filter_map(|(file, chunk)| is_committed(*file).then_some(*chunk));
         leader.replicas().notify_committed(chunks.collect());
     }
 
-    /// Tells the compactor which of the files for whose index `is_committed` holds may have become
-    /// fragmented.
+    /// Tells the compactor which committed files may have become fragmented. `is_committed` selects
+    /// the files by their index in the mutation.
     pub(super) fn notify_written(&self, leader: &Leader, is_committed: impl Fn(usize) -> bool) {
         let written = self.written.iter();
         let written = written.filter_map(|(file, ino)| is_committed(*file).then_some(*ino));
         leader.compactor().notify_written(&Vec::from_iter(written));
     }
 
-    /// Converts the results of the first files for the response.
+    /// Converts the results of the files for the response. `results` is in the order of the
+    /// mutation's files, and ends early if a batch has stopped at a failure.
     pub(super) fn results_to_wire<'a>(
         &self,
         caller: &Caller,
@@ -203,8 +209,11 @@ impl AdmittedFiles {
         results.collect()
     }
 
-    /// Converts the error of the file at `index`, and audits it if it is a denial. If the leader has
-    /// replaced the file with one that fails, the client gets the reason for that instead.
+    /// Converts the error of the file at `index`, and writes it to the audit log if it is an access
+    /// denial.
+    ///
+    /// The leader refuses a single file by replacing its commit with a dummy commit that fails. The
+    /// client then gets the reason for the refusal instead of the dummy's error.
     pub(super) fn error_to_wire(
         &self,
         caller: &Caller,
@@ -227,11 +236,14 @@ impl AdmittedFiles {
     }
 }
 
-/// Keeps a restricted credential from charging a new file without a name to a quota that it may not use,
-/// or to none.
+/// Keeps a restricted credential (one that is confined to a subtree, is read-only, or has its user
+/// ids mapped) from creating an unnamed file that counts against a quota which it may not use, or
+/// against no quota.
 ///
-/// The state machine takes the subvolume of such a file from any parent that the credential can reach, and
-/// otherwise from the top of its subtree. That cannot change, because old logs must replay.
+/// The state machine puts such a file into the subvolume of the requested parent if the credential
+/// can reach that directory, and otherwise into the subvolume of the top of the credential's
+/// subtree. The stricter check is made here, because the state machine must keep replaying old Raft
+/// logs with the same results.
 fn authorize_unnamed_files(
     service: &MetaService,
     caller: &Caller,
@@ -254,18 +266,21 @@ fn authorize_unnamed_files(
             continue;
         };
         if checker.check_reachable(InodeId(file.ino)).is_ok() {
-            // Its creation is ignored.
+            // The inode exists already, so the state machine ignores `create`.
             continue;
         }
         let is_misplaced = match checker.check_reachable(InodeId(new.parent)) {
-            // A parent that was removed before the subvolume was created is not in it.
+            // A directory that was removed before the caller's subvolume was created can be
+            // reachable without belonging to that subvolume.
             Ok(()) => {
                 let actual = namespace.subvolume_of(InodeId(new.parent));
                 let actual = actual.map_or(SubvolumeId::NONE, |subvolume| subvolume.id);
                 !namespace.subvolumes().is_within(actual, own)
             }
-            // Decided here, because the number may be that of another user's directory which is just
-            // being created. Without a mapping, it may be one that the same batch creates.
+            // The parent is unreachable now, but may exist when the commit is applied. If the
+            // credential's user ids are mapped, it could be a directory that another user is just
+            // creating, so it is replaced. Otherwise it is kept, because the same batch may create
+            // it.
             Err(_) => is_mapped,
         };
         if is_misplaced {
@@ -276,7 +291,9 @@ fn authorize_unnamed_files(
         let Some(subvolume) = namespace.subvolume_of(parent).filter(|_| is_mapped) else {
             continue;
         };
-        // The directory of an open file may have been removed or restricted since the file was created.
+        // The caller need not be able to write to `parent` now, because the directory of an open
+        // file may have been removed or restricted since the file was created. It also suffices
+        // that no quota applies, or that the session has a writable file in the subvolume.
         let is_allowed = checker.writable_subvolume(parent).is_some()
             || namespace
                 .subvolumes()
@@ -291,8 +308,9 @@ fn authorize_unnamed_files(
     }
 }
 
-/// Whether a commit can leave its file with fragments or dead bytes. Most commits create a file from one
-/// whole chunk, and examining such a file would cost the leader half as much as applying the commit.
+/// Whether a commit can leave its file fragmented, or with chunks of which it uses only a part.
+/// Most commits create a file from one whole chunk, and examining such a file would cost the leader
+/// half as much as applying the commit.
 fn may_need_compaction(file: &v1::FileCommit) -> bool {
     match (&file.create, &file.chunks[..], &file.edits[..]) {
         (Some(_), [chunk], [edit]) => {
@@ -307,8 +325,9 @@ fn may_need_compaction(file: &v1::FileCommit) -> bool {
     }
 }
 
-/// Tracks the chunks whose last replicas were still being written when the client committed, and
-/// returns them, each with the index of its file.
+/// Finds the chunks whose last replicas were still being written when the client committed, and
+/// starts their grace period, during which they are not re-replicated. Returns these chunks, each
+/// with the index of its file.
 async fn track_incomplete_chunks(
     service: &MetaService,
     leader: &Leader,
@@ -375,7 +394,8 @@ async fn check_batch_live(
     let mut lost_replicas = leader
         .replicas()
         .lost_among(chunks.iter().map(|chunk| chunk.id));
-    // The local state may be outdated, so a hit is confirmed with a linearizable read.
+    // The local state may be outdated, so a chunk that seems lost is confirmed with a linearizable
+    // read.
     let are_all_live = service.raft.read_local(|state| {
         chunks
             .iter()
@@ -395,7 +415,7 @@ async fn check_batch_live(
                 .collect()
         })
         .await?;
-    // The other chunks have a live replica.
+    // Keep only the chunks that seem lost. All other chunks have a live replica.
     lost_replicas.retain(|chunk, _| lost_chunks.contains(chunk));
     for chunk in lost_chunks {
         if !leader.replicas().is_on_live_node(chunk) {

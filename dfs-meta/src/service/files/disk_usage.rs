@@ -13,7 +13,8 @@ use crate::{
     tree_walker::TreeWalker,
 };
 
-/// Maximum number of files of which some but not all names have been visited; about 25 MB.
+/// Maximum number of hard-linked files that are tracked because only some of their names have been
+/// visited. They take about 25 MB.
 const LINKED_FILES_MAX: usize = 900_000;
 
 pub(crate) async fn handle_disk_usage(

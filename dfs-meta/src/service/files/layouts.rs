@@ -1,4 +1,7 @@
 //! File layouts, chunk placement, replica locations and corruption reports.
+//!
+//! A *layout* lists the extents of a file and the replica locations of their chunks. A *placement*
+//! is the set of storage nodes chosen for a new chunk.
 
 use std::collections::BTreeSet;
 
@@ -33,12 +36,12 @@ use crate::{
     },
 };
 
-/// Maximum number of extents of a file in a `GetLayouts` response, which this limits to about
-/// 400 kB.
+/// Maximum number of extents of a file in a `GetLayouts` response, which keeps the response below
+/// about 400 kB.
 const BATCH_FILE_EXTENTS_MAX: usize = 8;
 /// Maximum number of placements per request.
 const PLACEMENTS_MAX: u32 = 256;
-/// Maximum length of the lists `avoid` and `full`.
+/// Maximum length of the node lists `avoid` and `full` in an `AllocateChunks` request.
 const AVOID_MAX: usize = 256;
 /// Maximum number of chunks, and of nodes, per `GetChunkLocations` request.
 const LOCATIONS_MAX: usize = 4096;
@@ -61,7 +64,8 @@ pub(crate) async fn handle_get_layout(
     if let Ok(leader) = service.controller.try_leader()
         && leader.expiry().is_nominated(ino)
     {
-        // Otherwise anybody could keep the files of other tenants from expiring.
+        // The file is about to expire, and reading it withdraws it from expiry. Check access first,
+        // or anybody could keep the files of other tenants from expiring.
         let check = |_: &MetaState, checker: &AccessChecker<'_>| checker.check_readable(ino);
         access::read(service, caller, "GetLayout", check).await?;
         leader.expiry().withdraw_nomination(ino).await;
@@ -121,7 +125,8 @@ pub(crate) async fn handle_get_layouts(
                 match checker.check_readable(ino) {
                     Ok(()) => layouts.extend(read_small_layout(state, ino)),
                     Err(error @ ApplyError::HiddenInode { .. }) => hidden = Some(error),
-                    // A client prefetches the files of a listing without checking their modes.
+                    // A denial is routine and is not audited, because a client prefetches the files
+                    // of a listing without checking their modes.
                     Err(_) => {}
                 }
             }
@@ -145,7 +150,8 @@ pub(crate) async fn handle_get_layouts(
         files.push(v1::GetLayoutResponse {
             attr: Some((&attr).into()),
             layout: Some(layout_to_wire(&layout, &[])),
-            // A client prefetches the layouts of files whose attributes it holds.
+            // No lease is needed: a client prefetches only the layouts of files whose attributes it
+            // has cached already.
             lease: 0,
         });
     }
@@ -155,8 +161,8 @@ pub(crate) async fn handle_get_layouts(
     })
 }
 
-/// Returns the layout of a file that still has the attributes `attr`, if it has few extents and the caller may
-/// read it.
+/// Returns the layout of a file that still has the attributes `attr`, if it has few extents and the
+/// caller may read it.
 pub(super) async fn small_layout_of(
     service: &MetaService,
     caller: &Caller,
@@ -183,8 +189,8 @@ pub(super) async fn small_layout_of(
     Ok(Some(layout_to_wire(&layout, &nodes)))
 }
 
-/// Returns the complete layout of `ino` if it is a file with few extents. `GetLayout` reports the
-/// error when the client opens any other inode.
+/// Returns the complete layout of `ino` if it is a file with few extents. Errors are dropped here:
+/// if the client opens the inode, its `GetLayout` request reports them.
 fn read_small_layout(state: &MetaState, ino: InodeId) -> Option<LayoutWithAttr> {
     let mut file = state
         .namespace()
@@ -202,7 +208,8 @@ struct LayoutPage {
     nodes: Vec<NodeAddress>,
 }
 
-/// Returns no page if the file has the data version that the request excludes.
+/// Returns a file's attributes and a page of its layout. The page is omitted if the file still has
+/// the data version that the client has cached (`unless_data_version`).
 fn read_layout(
     state: &MetaState,
     request: &v1::GetLayoutRequest,
@@ -350,13 +357,16 @@ pub(crate) async fn handle_get_chunk_locations(
                 .into_iter()
                 .filter_map(|id| state.chunks().stripe(id))
             {
-                // No layout has the capabilities with which `fsck` checks parity and dead members.
+                // `fsck` also checks the parity chunks of an erasure-coded stripe, and the data
+                // chunks that no file uses any more. These are in no file's layout, so their read
+                // capabilities are issued here.
                 if caller.credential().role == Role::Admin {
                     for member in &mut stripe.members {
                         member.capability = capabilities.issue_read(member.id);
                     }
                 }
-                // Any node may have quarantined such a member.
+                // If a member of the stripe has no replica, any node may have a copy of it in
+                // quarantine, so return the addresses of all nodes.
                 if stripe
                     .members
                     .iter()

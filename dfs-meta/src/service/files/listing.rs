@@ -93,7 +93,7 @@ fn to_absolute(path: &[u8]) -> Vec<u8> {
     [slash, path].concat()
 }
 
-/// Returns the prefix of those paths that start with `prefix` and lie below `subtree`.
+/// Narrows `prefix` so that it matches only paths below `subtree`. Fails if no path can match both.
 fn limit_to_subtree(prefix: Vec<u8>, subtree: &SubtreePath) -> Result<Vec<u8>, LeaderError> {
     let path = subtree.as_str();
     let root = format!("{}/", path.trim_end_matches('/')).into_bytes();
@@ -137,8 +137,8 @@ enum ScanStep {
 /// The scan state of one directory.
 struct DirScan {
     ino: InodeId,
-    /// Length of the path of the directory, with a trailing `/`. All scans share one buffer, because
-    /// a path for each would be quadratic in the depth.
+    /// Length of the path of the directory, with a trailing `/`. All scans share one path buffer,
+    /// because separate paths would take memory that is quadratic in the depth.
     path_len: usize,
     /// Only names with this prefix are listed.
     name_prefix: Vec<u8>,
@@ -232,7 +232,7 @@ fn list(
                 }
                 if remaining_budget == 0 || state.is_step_spent() {
                     // The budget is only checked here, where the position can be expressed as a
-                    // path. Files are bounded by the limit.
+                    // path. The number of files is bounded by `query.limit` instead.
                     page.resume = Some(path);
                     return Ok(page);
                 }
@@ -252,8 +252,9 @@ fn list(
 /// Resolves a directory path with a trailing `/`. Returns `None` if it is not a directory.
 ///
 /// # Errors
-/// The path is invalid, or leads through a directory that the caller may not search. The rest of the
-/// path makes no difference then, or the error would reveal what that directory contains.
+/// The path is invalid, or leads through a directory that the caller may not search. In the second
+/// case the error does not depend on the rest of the path, because it must not reveal what that
+/// directory contains.
 fn find_directory(checker: &AccessChecker<'_>, path: &[u8]) -> Result<Option<InodeId>, ErrorCode> {
     let mut ino = InodeId::ROOT;
     for name in dfs_types::name::split(path)? {
@@ -275,7 +276,8 @@ fn lookup_directory(state: &MetaState, parent: InodeId, name: &[u8]) -> Option<I
     (attr.kind == FileKind::Directory).then_some(attr.ino)
 }
 
-/// Rebuilds the frame stack that continues the listing after `rest`, a path relative to `frame`.
+/// Rebuilds the stack of directory scans that continues the listing after `rest`, a path relative
+/// to the directory of `frame`.
 fn resume(state: &MetaState, mut frame: DirScan, mut rest: &[u8]) -> Vec<DirScan> {
     let mut frames = Vec::new();
     if rest < frame.name_prefix.as_slice() {

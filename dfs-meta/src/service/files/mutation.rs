@@ -1,10 +1,13 @@
 //! `Mutate`: the stages through which every change of a client passes on the leader.
 //!
-//! [`handle_mutate`] lists them. They learn what an operation touches from its [`Footprint`], in which
-//! a batch is the sum of its changes.
+//! [`handle_mutate`] lists the stages. They work on the operation's [`Footprint`]: the names and
+//! inodes that it reads and changes, and a bound on the space that it adds. The footprint of a
+//! batch, which is a run of changes from a client's write-behind log, is the sum of the footprints
+//! of those changes.
 //!
-//! The leader's checks keep a request from disturbing other clients, and order it against what only
-//! the leader knows. Whether the change is allowed and possible is finally decided by the state machine.
+//! The leader's checks keep a request from disturbing other clients, and order it against the state
+//! that exists only in the leader's memory, such as cache leases and name reservations. The state
+//! machine makes the final decision on whether the change is allowed and possible.
 
 use std::pin::pin;
 
@@ -65,9 +68,10 @@ pub(crate) async fn handle_mutate(
         footprint: &footprint,
         request_bytes,
     };
-    // Access checks in a deep tree read many records, and then need one of the credential's turns.
-    // Stages 3 to 5 must not hold a turn: they wait for clients, and delivering a recall to a client
-    // of the same credential may need one.
+    // Access checks in a deep tree read many records, and then need a turn: one of the few permits
+    // for large reads that each credential has (see `read_budget`). Stages 3 to 5 must not hold a
+    // turn. They wait for other clients to acknowledge recalls, and delivering a recall to a client
+    // of the same credential may itself need a turn.
     let size = ReadSize::of_checks(service, caller, |checker| {
         _ = checker.permitted_part(&footprint, |_| false);
         _ = checker.authorize(&mutation.op);
@@ -79,14 +83,17 @@ pub(crate) async fn handle_mutate(
         read_budget::with_checks(service, caller, size, admitted).await?
     };
 
-    // 3. Keep it from making changes fail that other clients have accepted and not sent yet.
+    // 3. Protect the changes that other clients have accepted under write-behind and not sent yet.
+    //    This mutation must not make them fail.
     let _growth = context.make_room(&mutation, &permitted).await?;
 
-    // 4. Lock its names, so that they refer to the same inodes from the recalls until it is applied.
+    // 4. Lock its names, so that they refer to the same inodes from the recalls until it is
+    //    applied.
     let locks = leader.reservations().lock_names(&permitted).await?;
 
-    // 5. Recall the names and inodes from the caches of other clients. If that came after the change,
-    // a client could still use its copy when another one has already seen the new state.
+    // 5. Recall the names and inodes from the caches of other clients. If the recall came after the
+    //    change, one client could still use its cached copy when another client has already seen
+    //    the new state.
     let origin = ChangeOrigin {
         session: context.session,
         credential: caller.credential().id,
@@ -95,9 +102,11 @@ pub(crate) async fn handle_mutate(
     let recalled = leader.leases().recall(origin, &permitted).await?;
     leases::settle_name_claims(&leader, context.session, &mut mutation.op);
 
-    // Pinned here, because each function that a future is moved into keeps another copy of its kilobytes.
+    // The future has several kilobytes. It is pinned here and passed by reference, because each
+    // async function that it were moved into would reserve room for another copy.
     let applied = pin!(async {
-        // 6. Check it against the caller's scope and the reservations, propose it, and wait until it
+        // 6. Check it against the caller's access rights and the name reservations, propose it, and
+        //    wait until it
         // is applied.
         let batch = BatchDirectories::of(&mutation.op);
         let is_claim = matches!(mutation.op, Op::ClaimDirectories(_));
@@ -117,7 +126,8 @@ pub(crate) async fn handle_mutate(
     });
     let response = read_budget::with_checks(service, caller, size, applied).await?;
 
-    // 8. A batch or an administrative command does not wait for name locks, and may have put another
+    // 8. A batch or an administrative command does not wait for name locks, and may have put
+    //    another
     // inode under a name since stage 5. That inode was recalled when the mutation was applied. The
     // caller must not learn of the change while another client can still use the old state.
     leader.leases().recall_unannounced(Some(origin)).await;
@@ -156,7 +166,7 @@ struct MutationContext<'a> {
     caller: &'a Caller,
     leader: &'a Leader,
     session: SessionId,
-    /// Of the whole request, including what the caller has no access to.
+    /// The footprint of the whole request, including the parts that the caller has no access to.
     footprint: &'a Footprint,
     request_bytes: usize,
 }
@@ -174,8 +184,9 @@ impl<'a> MutationContext<'a> {
         access::verify_session(service, caller, self.session).await?;
         access::check_not_read_only(caller)?;
         leader.admission().check_history()?;
-        // Such a removal only cleans up. It would leave a mount or a bind mount of the directory empty for
-        // good, even after the directory has been created again.
+        // An `rmdir` with `expected_ino` is only a cleanup, so it is refused while a client has the
+        // directory pinned or leased. The removal would leave a mount or a bind mount of the
+        // directory empty for good, even after the directory has been created again.
         if let Op::Rmdir(op) = &mutation.op
             && let ino @ InodeId(1..) = InodeId(op.expected_ino)
             && (leader.sessions().may_be_pinned(ino) || leader.leases().is_leased(ino))
@@ -210,7 +221,9 @@ impl<'a> MutationContext<'a> {
             logged_changes::fail_denied_changes(batch, self.footprint, &permitted);
         }
         if let Op::ClaimDirectories(op) = &mut mutation.op {
-            // The client only expects to change them, which is no reason to disturb anybody.
+            // With this request, a client asks for exclusive leases on directories that it only
+            // expects to change. That is no reason to recall anybody's leases, so skip the
+            // directories that other clients use.
             let dirs = permitted.changed_inodes().filter(|dir| {
                 let found = service
                     .raft
@@ -223,9 +236,10 @@ impl<'a> MutationContext<'a> {
         Ok((files, permitted))
     }
 
-    /// Protects the changes of other clients that the mutation could make fail without touching their
-    /// directories: by removing a tree around them, or by using up their quota. The growth of the
-    /// mutation counts as used until the result is dropped.
+    /// Protects the write-behind changes that other clients have accepted and not sent yet. The
+    /// mutation could make them fail without touching their directories: by removing a tree around
+    /// them, or by using up their quota. The space that the mutation adds counts as used until the
+    /// returned guard is dropped.
     async fn make_room(
         &self,
         mutation: &Mutation,
@@ -241,8 +255,8 @@ impl<'a> MutationContext<'a> {
         space::admit(self.service, self.caller, self.leader, mutation, permitted).await
     }
 
-    /// Proposes the mutation within the credential's share of the queue. Returns the reply of the
-    /// state machine, and the inodes that were recalled.
+    /// Proposes the mutation within the credential's share of the Raft proposal queue. Returns the
+    /// reply of the state machine, and the inodes that were recalled.
     async fn propose(
         &self,
         mutation: Mutation,
@@ -273,9 +287,10 @@ impl<'a> MutationContext<'a> {
         }
     }
 
-    /// Loads the records that applying `op` needs. Any number of requests can wait for the disk here at
-    /// the same time. In the state machine they would wait one after another, and delay all other
-    /// changes. Loading costs as much CPU time as applying, so it is skipped while the caches suffice.
+    /// Loads the records that applying `op` needs. Any number of requests can wait for the disk
+    /// here at the same time. In the state machine they would wait one after another, and delay all
+    /// other changes. Loading costs as much CPU time as applying, so it is skipped while the caches
+    /// suffice.
     fn prefetch(&self, op: &Op) {
         let raft = &self.service.raft;
         if raft.is_store_cold() {
@@ -371,7 +386,8 @@ impl<'a> MutationContext<'a> {
     /// Returns the attributes of the directories whose entries have changed. A local read suffices,
     /// because this node has just applied the mutation.
     fn changed_directories(&self) -> Vec<v1::Attr> {
-        // The sender of a batch has computed them when it logged the changes.
+        // A client that sends a write-behind batch has already computed these attributes, when it
+        // accepted the changes locally.
         if self.footprint.atomicity() == Atomicity::LogPrefix {
             return Vec::new();
         }

@@ -109,7 +109,8 @@ pub(crate) async fn handle_lookup_path(
             for name in &request.names {
                 let attr = match checker.lookup(parent, name) {
                     Ok(attr) => attr,
-                    // An error about the first directory may have to be audited.
+                    // If the first name fails, the error is returned, because it may have to be
+                    // audited. A later missing name only ends the result early.
                     Err(error) if error.code() == ErrorCode::NotFound && !attrs.is_empty() => break,
                     Err(error) => return Err(error),
                 };
@@ -166,13 +167,16 @@ pub(crate) async fn handle_get_attr(
             let parent = granter
                 .as_ref()
                 .and_then(|_| state.namespace().sole_parent(ino));
-            // The ancestors of a subtree have attributes too, but their changes are hidden.
+            // A credential that is confined to a subtree may read the attributes of the subtree's
+            // ancestors. It gets no lease on them, because their changes are hidden from it.
             Ok((attr, parent, checker.check_reachable(ino).is_ok()))
         })
         .await?;
     let granter = granter.filter(|_| is_inside);
     let lease = leases::grant_inode(granter.as_ref(), ino, parent);
-    // The kernel needs the permissions for every path through a directory, however busy that is.
+    // The client's kernel checks a directory's permissions for every path through it. So even a
+    // directory that changes too often for a lease gets a brief lease, which ends with the current
+    // lease term, on its permissions alone.
     let has_permissions = lease == 0
         && attr.kind == FileKind::Directory
         && !ino.is_snapshot()
@@ -188,7 +192,8 @@ pub(crate) async fn handle_get_attr(
     })
 }
 
-/// Returns only names that `ReadDir` would return too.
+/// Returns the names of inodes and of their ancestors, but only names that `ReadDir` would return
+/// to the caller too.
 pub(crate) async fn handle_get_names(
     service: &MetaService,
     caller: &Caller,
@@ -265,7 +270,9 @@ pub(crate) async fn handle_read_dir(
             page.map_err(|code| ApplyError::Inode { ino, code })
         },
         |page| {
-            // The directory's own lease covers the other entries.
+            // A lease on the directory also covers the attributes of its files with one link. Only
+            // subdirectories and hard-linked files need their own check for changes in other
+            // clients' write-behind logs.
             let attrs = page.entries.iter().map(|entry| &entry.attr);
             let uncovered = attrs.filter(|attr| attr.kind == FileKind::Directory || attr.nlink > 1);
             uncovered.map(|attr| attr.ino).collect()
@@ -339,9 +346,10 @@ pub(crate) async fn handle_list_xattr(
     })
 }
 
-/// Reports the raw space that chunks can fill on the nodes that are neither dead nor draining. Space
-/// used only by the trash counts as available, unless a policy protects it from eviction. Adds the quota of
-/// the subvolume that contains the requested inode, if the caller can reach that.
+/// Reports the raw space that chunks can fill on the nodes that are neither dead nor draining.
+/// Space used only by the trash counts as available, unless a policy protects it from eviction.
+/// Adds the quota of the subvolume that contains the requested inode, if the caller can reach the
+/// inode.
 pub(crate) async fn handle_stat_fs(
     service: &MetaService,
     caller: &Caller,
@@ -406,8 +414,9 @@ pub(crate) async fn handle_stat_fs(
         .raw_bytes()
         .saturating_add(evictable);
     let used = sum(|f| f.used_bytes).saturating_sub(evictable);
-    // Chunks with fewer replicas can lie in space that is not usable for these. Clients take the
-    // difference of capacity and usage for free space, so the capacity must include such chunks.
+    // The usable capacity is computed for this subvolume's replication factor or stripe width.
+    // Chunks with fewer replicas can lie outside of it, and yet count as used. Clients compute the
+    // free space as capacity minus usage, so the capacity must include such chunks.
     let capacity = usable(|f| f.capacity_bytes)
         .raw_bytes()
         .max(used.saturating_add(available))
@@ -437,7 +446,8 @@ impl NodeSpace {
     }
 }
 
-/// Only the leader receives heartbeats, so a follower read counts the recorded replicas instead.
+/// Returns the capacity and usage of `nodes`. Only the leader receives heartbeats, so a follower
+/// adds up the replicas in its metadata instead.
 fn node_space(service: &MetaService, nodes: &[StorageNode]) -> Result<Vec<NodeSpace>, RpcError> {
     if service.read_bound.is_some() {
         let recorded = nodes.iter().map(|node| NodeSpace {

@@ -73,8 +73,9 @@ pub(crate) async fn handle_list_trash(
             let next = next.map(cursor_to_wire);
             return Ok(v1::ListTrashResponse { entries, next });
         }
-        // Only the entries that the caller may see decide where its page ends. It could otherwise count
-        // the others after any cursor, and so find their paths by bisection.
+        // For a restricted caller, only the entries that it may see decide where its page ends.
+        // Otherwise the caller could count the hidden entries after any cursor, and so find their
+        // paths by bisection.
         for entry in entries {
             budget.add(entry.path.len());
             let position = v1::TrashCursor {
@@ -143,7 +144,8 @@ pub(crate) async fn handle_empty_trash(
                 .record_event(EventKind::TrashEmptied { files, bytes });
             let action = format!("deleted {} from the trash", pluralize(files, "file"));
             audit_trail::record(service, caller, action).await;
-            // The entries are gone in any case, and a retry would not count them.
+            // A failure is only logged: the entries have left the trash in any case, and a retry of
+            // the request would not count them.
             if trees > 0
                 && let Ok(leader) = service.controller.try_leader()
                 && let Err(error) = leader.dismantle_trees(page.ids).await

@@ -5,8 +5,9 @@ use dfs_types::ErrorCode;
 
 use crate::{leader::clients::reservations::table::MutationId, service::MetaService};
 
-/// Rejects a mutation that adds metadata if the leader, or every majority, has a disk on which
-/// only the reserve is free.
+/// Rejects a mutation that adds metadata if only the reserve is free on the leader's disk, or on so
+/// many disks that no majority of the metadata nodes has room. A retry of a mutation that has been
+/// applied passes.
 pub(crate) async fn check_growth(
     service: &MetaService,
     id: MutationId,

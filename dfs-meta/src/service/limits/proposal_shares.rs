@@ -1,8 +1,9 @@
 //! Shares the queue of Raft proposals between credentials.
 //!
-//! Each credential may fill about two log entries of the queue, and its further requests wait
-//! here. However many those are, the commands of other credentials and of the leader wait for only
-//! a few entries, in each of which the state machine bounds the work of the credential.
+//! Each credential may have about two Raft log entries' worth of proposals in the queue, and its
+//! further requests wait here. So however many requests one credential sends, the commands of other
+//! credentials and of the leader wait behind only a few entries. The state machine also has a *work
+//! budget*, which bounds the records that a credential's commands may access in each entry.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,13 +17,14 @@ use tokio::{
 
 /// Bytes of proposals that one credential may have in progress.
 const SHARE_BYTES: usize = 2 << 20;
-/// What a small proposal counts, so that a share has at most 1,024.
+/// The minimum size that a proposal counts as, so that a share holds at most 1,024 proposals.
 const PROPOSAL_BYTES_MIN: usize = 2 << 10;
 /// Maximum time that a request waits for its share.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Maximum pause of a credential that has exceeded a budget.
+/// Maximum pause of a credential whose proposal has exceeded the state machine's work budget.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// After its pause, it sends one proposal at a time for this many times the failed one's duration.
+/// After such a pause, the credential's proposals run one at a time for a period of this many times
+/// the duration of the failed proposal.
 const SERIAL_FACTOR: u32 = 4;
 
 /// The shares of all credentials that have proposed a command.
@@ -36,7 +38,7 @@ struct ProposalShare {
     serial: tokio::sync::Mutex<()>,
 }
 
-/// The consequences of exceeding a budget.
+/// How a credential is slowed down after its proposal has exceeded the work budget.
 #[derive(Clone, Copy)]
 struct Penalty {
     serial_until: Instant,
@@ -46,9 +48,10 @@ struct Penalty {
 impl ProposalShares {
     /// Runs `proposal`, whose request has `bytes`, once it fits into the share of `credential`.
     ///
-    /// If the proposal exceeds a budget, the credential pauses for as long as the proposal took. A
-    /// client that keeps doing so leaves the state machine to the others in between. Its waiting
-    /// proposals then start one at a time, because together they would fill several entries.
+    /// If the proposal exceeds the state machine's work budget, the credential's next proposals
+    /// pause for as long as this one took. A client that keeps exceeding the budget thus leaves the
+    /// state machine to other clients in between. After the pause, its waiting proposals start one
+    /// at a time, because together they would fill several log entries.
     ///
     /// # Errors
     /// Those of `proposal`, or `Overloaded` if it has not started.

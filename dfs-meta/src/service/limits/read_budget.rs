@@ -1,9 +1,11 @@
 //! Bounds the work of the reads that clients cause, and shares the CPU between credentials.
 //!
-//! A read first runs on the calling task, with a budget that costs about as much as receiving the
-//! request. If that is not enough, it waits for a *turn* of its credential, and runs again off the
-//! runtime with the work budget of a command. However many requests a credential sends, its large
-//! reads thus occupy [`TURNS`] threads, and no other request queues behind them.
+//! A read first runs on the calling task, where it may access so few records that it costs about as
+//! much as receiving the request. If it needs more, it is interrupted and waits for a *turn*, which
+//! is one of its credential's permits for large reads. It then runs again, outside of the async
+//! runtime's workers, and may access as many records as a Raft command. However many requests a
+//! credential sends, its large reads thus occupy [`TURNS`] threads, and no other request queues
+//! behind them.
 
 use std::{collections::BTreeMap, future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
@@ -31,7 +33,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct ReadTurns(Mutex<BTreeMap<CredentialId, Arc<Semaphore>>>);
 
 impl ReadTurns {
-    /// Waits for a turn. A request must not wait for a second one while it has the first.
+    /// Waits for a turn of `credential`. A request must not wait for a second turn while it holds
+    /// one, or requests could deadlock.
     pub(crate) async fn acquire(
         &self,
         credential: CredentialId,
@@ -122,7 +125,8 @@ pub(crate) enum ReadSize {
 }
 
 impl ReadSize {
-    /// Rehearses `checks` on the local state. Those of an unrestricted credential read nothing.
+    /// Determines the size by a trial run of `checks` on the local state. The checks of an
+    /// unrestricted credential read no records.
     pub(crate) fn of_checks(
         service: &MetaService,
         caller: &Caller,

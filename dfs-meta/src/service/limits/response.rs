@@ -15,7 +15,7 @@ use tonic::Response;
 
 /// Maximum size of a response to a client, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// Size of the paths in one page of a listing, in bytes. The last one may exceed it.
+/// Total size of the paths in one page of a listing, in bytes. The last path may exceed the limit.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The bytes that a page of a listing has used.
@@ -35,8 +35,9 @@ impl PageBudget {
     }
 }
 
-/// Awaits `reply`. If the caller is a client, its credential's `memory` is charged for the request
-/// until it is handled, and for the response until it is sent. No client may call a streaming RPC.
+/// Awaits `reply`. If the caller is a client, the request counts against its credential's `memory`
+/// limit until it is handled, and the response counts until it is sent. Streams are not counted,
+/// because no client may call a streaming RPC.
 pub(crate) async fn metered(
     method: &RpcMethod,
     memory: Option<&RequestMemory>,
@@ -61,7 +62,8 @@ pub(crate) async fn metered(
         return Err(RpcError::new(ErrorCode::Internal, message));
     }
     let charge = memory.charge(bytes).map_err(|error| match method.name {
-        // The mutation has been applied, and a retry returns its result.
+        // The mutation has been applied, so the error must not say that it failed. A retry returns
+        // its result.
         "Mutate" => RpcError::new(ErrorCode::Indeterminate, error.message),
         _ => error,
     })?;

@@ -1,10 +1,12 @@
-//! Refuses commits of new data to subvolumes that have too many unlinked open files.
+//! Refuses commits of new data to subvolumes that have too much data in unlinked open files. Such
+//! files count against no quota, so they have a limit of their own.
 //!
-//! Refusing placements is not enough: a client caches them, a write capability lasts an hour, and a
-//! client chooses the subvolume for which it requests them.
+//! It is not enough to refuse `AllocateChunks`, which chooses the nodes for new chunks: a client
+//! caches those placements, their write capabilities last an hour, and the client itself names the
+//! subvolume for which it requests them.
 //!
-//! The other files of a commit must succeed, and a retry must get the same result. A refused file is
-//! therefore replaced with a commit whose precondition fails in the state machine.
+//! The other files of a commit must succeed, and a retry must get the same result. A refused file
+//! is therefore replaced with a commit whose precondition fails in the state machine.
 
 use std::collections::HashMap;
 
@@ -45,7 +47,8 @@ impl RefusedFiles {
             return refused;
         }
         let state = service.raft.read_local(MetaState::clone);
-        // The state machine moves a new file with an invalid parent to the caller's subtree.
+        // The subvolume that limits the caller's subtree is checked too, because the state machine
+        // puts a new file with an invalid parent there.
         let own = access::upload_limit(&state, caller).map(|limit| SubvolumeId(limit.subvolume));
         if excess.is_empty() && own.is_none() {
             return refused;
@@ -94,7 +97,8 @@ impl RefusedFiles {
     }
 }
 
-/// Returns whether `file` has new chunks, or clones into a file without a name, for which no quota is charged.
+/// Returns whether `file` has new chunks, or clones into a file without a name, for which no quota
+/// is charged.
 fn adds_data(state: &MetaState, file: &v1::FileCommit) -> bool {
     let mut edits = file.edits.iter();
     let is_unnamed = || match state.namespace().getattr(InodeId(file.ino)) {
@@ -108,7 +112,8 @@ fn adds_data(state: &MetaState, file: &v1::FileCommit) -> bool {
         || (edits.any(|edit| matches!(edit.kind, Some(edit::Kind::Copy(_)))) && is_unnamed())
 }
 
-/// Returns `None` for a file that the caller cannot reach, which must fail like one that does not exist.
+/// Returns the subvolume of `file`. Returns `None` for a file that the caller cannot reach, because
+/// its commit must fail in the same way as that of a nonexistent file.
 fn subvolume_of(
     state: &MetaState,
     checker: &AccessChecker<'_>,
@@ -125,7 +130,8 @@ fn subvolume_of(
         .map(|subvolume| subvolume.id)
 }
 
-/// This kind of precondition is checked before access, so it fails alike for all credentials.
+/// Returns a commit that always fails. The state machine checks this kind of precondition before it
+/// checks access, so the error is the same for all credentials.
 fn failing_commit() -> FileCommit {
     FileCommit {
         precondition: Some(CommitPrecondition::Entry {

@@ -1,4 +1,8 @@
-//! Session ownership, and the conversion of the errors of [`AccessChecker`], which has the rules.
+//! Checks of a caller's access, for the RPC handlers.
+//!
+//! A credential's *scope* can confine it to a subtree, make it read-only, or map its user ids.
+//! [`AccessChecker`] has the rules for that. This module runs reads with a checker, converts and
+//! audits its errors, and checks who owns a session.
 
 use dfs_fsm::{AccessChecker, ApplyError, MetaState, SessionRecord, TRANSIENT_BYTES_MIN};
 use dfs_proto::{status::RpcError, v1};
@@ -71,7 +75,7 @@ pub(crate) fn subvolume_in_scope(
     {
         return id;
     }
-    // The scope may begin below the root of the subvolume.
+    // The caller's subtree may begin below the root of the subvolume.
     let mut dir = InodeId::ROOT;
     for name in credential.scope.path.components() {
         if dir == subvolume.root {
@@ -85,8 +89,8 @@ pub(crate) fn subvolume_in_scope(
     SubvolumeId::NONE
 }
 
-/// Returns whether the caller may write to the top directory of the subvolume `id`, or to that of its
-/// subtree if that is in the subvolume.
+/// Returns whether the caller may write to the top directory of the subvolume `id`, or to the top
+/// directory of the caller's subtree if that directory is in the subvolume.
 pub(crate) fn may_write_top_of(
     state: &MetaState,
     checker: &AccessChecker<'_>,
@@ -111,8 +115,9 @@ pub(crate) fn subtree_subvolume(state: &MetaState, caller: &Caller) -> Option<Su
     Some(subvolume.map_or(SubvolumeId::NONE, |subvolume| subvolume.id))
 }
 
-/// Returns the limit on the caller's uncommitted uploads. It follows from the subtree and not from a
-/// request, because a client may commit a chunk anywhere in its subtree.
+/// Returns the limit on the caller's uncommitted uploads. The limit is derived from the caller's
+/// subtree and not from the subvolume that a request names, because a client may commit a chunk
+/// anywhere in its subtree.
 pub(crate) fn upload_limit(state: &MetaState, caller: &Caller) -> Option<v1::UploadLimit> {
     let Some(subvolume) = subtree_subvolume(state, caller) else {
         // Deleting the directory of a tenant must not lift its limit.
@@ -153,7 +158,8 @@ pub(crate) async fn read<R>(
         .map_err(|error| reject(caller, method, &error))
 }
 
-/// Like [`read`], with the logged changes of `ino` and of the `further` inodes that a result reveals.
+/// Like [`read`], but the result includes the changes that other clients still have in their
+/// write-behind logs, for `ino` and for the inodes that `further` finds in the result.
 pub(crate) async fn read_current<R>(
     service: &MetaService,
     caller: &Caller,
@@ -184,8 +190,8 @@ pub(crate) async fn read_inode<R>(
     read_current(service, caller, method, ino, f, |_| Vec::new()).await
 }
 
-/// Converts an error for a response, and logs it if it is a denial that the dispatcher cannot
-/// recognize by its code.
+/// Converts an error for a response. An access denial is written to the audit log here, unless the
+/// dispatcher recognizes it by its error code and logs it itself.
 pub(crate) fn reject(caller: &Caller, method: &str, error: &ApplyError) -> RpcError {
     let code = error.code();
     if !matches!(code, ErrorCode::PermissionDenied | ErrorCode::ReadOnly) {

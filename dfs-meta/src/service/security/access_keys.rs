@@ -110,7 +110,8 @@ pub(crate) async fn handle_certify_host(
     let issuer = leader.security().issuer(&security)?;
     let now_ns = service.raft.median_clock_ns()?;
     let certificate = issuer.certify_host(&request.names, &request.public_key, now_ns)?;
-    // Not in the event log, which the periodic renewals would fill.
+    // This goes only to the audit log, because the periodic renewals would fill the replicated
+    // event log.
     audit::action(
         caller,
         &format_args!("obtained a host certificate for {:?}", request.names),

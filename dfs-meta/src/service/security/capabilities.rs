@@ -1,4 +1,5 @@
-//! Issues and verifies the capabilities with which clients use chunks.
+//! Issues and verifies the capabilities with which clients use chunks. A capability is a signed
+//! token, like an HDFS block access token.
 //!
 //! A client gets the capability for a chunk from a layout that it may read, or from the storage
 //! node that has stored the chunk for it. Capabilities never enter the Raft log.
@@ -21,8 +22,8 @@ use crate::{leader::clients::reservations::table::MutationId, service::MetaServi
 /// Lifetime of the capabilities in a layout. An open file stays readable for this long without the
 /// leader, and also after its permissions have changed.
 const READ_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// Lifetime of a write capability. Placements expire within seconds; the rest allows for slow links
-/// and clock steps.
+/// Lifetime of a write capability. A client starts uploads with it only for seconds, until its
+/// placements expire. The remaining time allows for slow links and clock steps.
 const WRITE_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum number of chunks that are verified without yielding (about 1 ms), because Raft shares
 /// the runtime threads.
@@ -148,8 +149,9 @@ async fn verify_chunks(
             capabilities.verify("commit", id, Capability::from_wire(&capability))?;
             ids.push(id);
         }
-        // A reader must not add false replicas to a chunk of another file: the real ones would then
-        // be deleted as excess.
+        // Ignore the replica list of a chunk that exists already. Otherwise a client that may only
+        // read the chunk could add false replicas to it, and the real replicas would then be
+        // deleted as excess.
         service.raft.read_local(|state| {
             for (chunk, id) in batch.iter_mut().zip(ids) {
                 if state.chunks().get(id).is_some() {

@@ -17,7 +17,8 @@ use dfs_types::{
 use super::{audit_trail, management::token_id};
 use crate::service::{MetaService, admin::members::assign_raft_id};
 
-/// A `Refresh` waits this long for the registry, well within the caller's timeout.
+/// How long a `Refresh` waits for its credential to be recorded in the replicated registry of
+/// credentials. This is well within the caller's timeout.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(1);
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -54,7 +55,8 @@ async fn join(
         role: token.role,
         scope: token.scope.clone(),
     };
-    // A join does not prove possession of the key, so it must not alter another holder's record.
+    // A join does not prove possession of the private key, so it must not alter the record of an
+    // existing credential with the same public key.
     let existing = security.credential(credential.id);
     if existing.is_some_and(|record| record.credential != credential)
         || security.access_key(credential.id).is_some()
@@ -70,7 +72,8 @@ async fn join(
         credential: credential.clone(),
         created_ns: now_ns,
         expires_ns: expiry_ns(&issuer, now_ns),
-        // The holder of a new key has no other certificates than these.
+        // A new credential has only the certificates that are issued here, so it is known to use
+        // the newest certificate authority.
         confirmed_authority: issuer.fingerprints().pop().filter(|_| existing.is_none()),
     };
     let command = Command::RecordCredential((&record).into());
@@ -124,7 +127,9 @@ pub(super) fn check_token<'a>(
     )))
 }
 
-/// Unless something has changed, this is one lease read.
+/// Renews the caller's certificates if that is due, and sends the trust bundle if the caller's is
+/// outdated. Unless something has changed, this costs one read under the leader's read lease and no
+/// Raft proposal.
 pub(crate) async fn handle_refresh(
     service: &MetaService,
     caller: &Caller,
@@ -134,7 +139,8 @@ pub(crate) async fn handle_refresh(
     let security = service.security().await?;
     check_not_revoked(&security, credential)?;
     let leader = service.controller.try_leader()?;
-    // An expired certificate counts too: it may only seem so because this node's clock is wrong.
+    // Record the caller's clock even if its certificate has expired. The certificate may only seem
+    // expired because this node's clock is wrong.
     leader.clocks().record(credential, request.clock_ns);
     let now_ns = service.raft.median_clock_ns()?;
     caller
@@ -165,8 +171,9 @@ pub(crate) async fn handle_refresh(
             confirmed_authority.is_none() || record.confirmed_authority == confirmed_authority;
         record.credential == *credential && has_expiry && has_authority
     });
-    // A gateway gets new certificates for an access key whenever it needs them. An unused key must
-    // neither be listed as expired nor delay the rotation of the authority.
+    // A gateway gets new certificates for an access key whenever it needs them. Access keys are
+    // therefore not recorded here, or an unused key would be listed as expired and would delay the
+    // rotation of the certificate authority.
     if !is_recorded && security.access_key(credential.id).is_none() {
         let record = CredentialRecord {
             credential: credential.clone(),
@@ -176,7 +183,10 @@ pub(crate) async fn handle_refresh(
         };
         update_registry(service, record).await;
     }
-    // An older bundle lacks revocations, so only a restore that has taken over may hand it out.
+    // If the caller's trust bundle is newer than this leader's, the metadata has been restored, and
+    // the leader's bundle lacks later revocations. Hand it out only once a storage node has
+    // confirmed this leader, which until then could be a rehearsal of a restore or an old disk
+    // image.
     let is_bundle_stale = request.bundle_version < security.bundle_version()
         || (request.bundle_version > security.bundle_version()
             && leader.admission().is_confirmed());
@@ -219,7 +229,8 @@ pub(crate) async fn handle_open_renewal_window(
     })
 }
 
-/// A failure must not withhold a renewal or a revocation. The next `Refresh` tries again.
+/// Records a credential in the replicated registry. A failure is only logged, because it must not
+/// withhold a renewal or a revocation from the caller. The next `Refresh` tries again.
 async fn update_registry(service: &MetaService, record: CredentialRecord) {
     let id = record.credential.id;
     let command = Command::RecordCredential((&record).into());

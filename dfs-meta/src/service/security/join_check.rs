@@ -1,7 +1,8 @@
-//! `CheckJoin`: what only the leader can find out about a machine that is about to join.
+//! `CheckJoin`: the checks of a machine that is about to join which only the leader can make, such
+//! as for a name conflict.
 //!
-//! The check reserves nothing. `dfsctl join` verifies afterwards that the node is in service, which also
-//! catches two machines that join under one name at the same time.
+//! The check reserves nothing. `dfsctl join` verifies afterwards that the node is in service, which
+//! also catches two machines that join under one name at the same time.
 
 use std::net::IpAddr;
 
@@ -29,7 +30,8 @@ pub(crate) async fn handle_check_join(
 ) -> Result<v1::CheckJoinResponse, RpcError> {
     let security = service.security().await?;
     let leader = service.controller.try_leader()?;
-    // The tokens of a new cluster are unknown until its trust bundle is stored. This waits for that.
+    // The tokens of a new cluster are unknown until its trust bundle is stored. Until then this
+    // call fails, so that the caller retries instead of seeing its token rejected.
     leader.security().issuer(&security)?;
     let role = check_token(
         &security,
@@ -42,7 +44,8 @@ pub(crate) async fn handle_check_join(
     let mut response = v1::CheckJoinResponse::default();
 
     if !request.address.is_empty() {
-        // A tenant must not use the leader to scan the network of the servers.
+        // Only servers have an address. Otherwise a tenant could use the leader's connection test
+        // to scan the network of the servers.
         if !matches!(role, Role::Meta | Role::Storage) {
             return Err(invalid(format!(
                 "a machine with the role {role} has no address"
@@ -84,7 +87,8 @@ pub(crate) async fn handle_check_join(
     Ok(response)
 }
 
-/// A node with both the name and the address of a member is that member, after the loss of its disk.
+/// Describes a conflict with the name or the address of a member. If both match, there is no
+/// conflict: the node is that member, and joins again after the loss of its disk.
 fn meta_conflict(members: &[MemberStatus], request: &v1::CheckJoinRequest) -> Option<String> {
     let mut members = members.iter().map(|status| &status.member);
     let other = members
@@ -101,7 +105,8 @@ fn meta_conflict(members: &[MemberStatus], request: &v1::CheckJoinRequest) -> Op
     ))
 }
 
-/// Registration refuses a name that another member has, even a dead one.
+/// Describes a conflict with the name of a storage node. A dead node counts too, because
+/// registration refuses its name as well.
 fn storage_conflict(state: &MetaState, request: &v1::CheckJoinRequest) -> Option<String> {
     let mut nodes = state.cluster().nodes().iter();
     let other = nodes.find(|node| node.is_member() && node.name == request.name)?;

@@ -123,8 +123,8 @@ pub(crate) async fn handle_list_credentials(
     })
 }
 
-/// Also accepts an id that is not recorded: a credential that was issued offline works without ever
-/// calling `Refresh`.
+/// Revokes a credential. Also accepts an id that is not recorded, because a credential that was
+/// issued offline works without ever calling `Refresh`.
 pub(crate) async fn handle_revoke_credential(
     service: &MetaService,
     caller: &Caller,
@@ -247,11 +247,12 @@ pub(crate) async fn handle_retire_authorities(
     Ok(v1::RetireAuthoritiesResponse {})
 }
 
-/// Describes the valid credentials that have not confirmed `authority`. The first list has those
-/// that must never be cut off: the caller and running nodes. The second has the others.
+/// Describes the valid credentials that are not known to have a certificate from `authority`. The
+/// first list has the credentials that must never be cut off: those of the caller and of running
+/// nodes. The second list has the idle credentials.
 ///
-/// A holder reports only authorities that it trusts, so a confirmation also proves that it has the
-/// new trust bundle.
+/// A process reports only the authorities that it trusts, so its confirmation also proves that it
+/// has the new trust bundle.
 async fn find_unconfirmed(
     service: &MetaService,
     caller: &Caller,
@@ -259,7 +260,8 @@ async fn find_unconfirmed(
     authority: Sha256Digest,
 ) -> Result<(Vec<String>, Vec<String>), RpcError> {
     let leader = service.controller.try_leader()?;
-    // These count even if the registry has no current record of them.
+    // The caller and the metadata nodes count even if the registry of credentials has no current
+    // record of them.
     let mut running = BTreeMap::from([(caller.credential().id, caller.credential().to_string())]);
     for (member, id) in service.raft.member_admin().credentials().await {
         running.extend(id.map(|id| (id, format!("meta {member} ({})", id.short()))));

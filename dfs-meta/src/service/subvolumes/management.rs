@@ -32,7 +32,8 @@ use crate::{
 /// Maximum number of subvolumes per response.
 const PAGE_MAX: usize = 256;
 
-/// Applies `change`, and waits until every client sees it.
+/// Applies `change`, and waits until every client sees it. Exclusive leases are recalled first, so
+/// that the change comes after those in the clients' write-behind logs.
 pub(super) async fn apply_change(
     service: &MetaService,
     id: SubvolumeId,
@@ -63,7 +64,8 @@ pub(crate) async fn handle_create_subvolume(
         let action = "create the subvolume";
         return Err(LeaderError::UnexpectedReply { action }.into());
     };
-    // The caller may have resolved the conflict, and must not see its outdated reason.
+    // Assigning the existing inodes to the subvolume may have been blocked by a conflict, which the
+    // caller may have resolved since. Retry, so that the response does not show an outdated reason.
     leader.subvolumes().retry_conversion(id);
     let state = service.raft.read_local(MetaState::clone);
     let subvolume = find_subvolume(&state, id)?;
@@ -196,7 +198,8 @@ pub(crate) async fn handle_set_policy(
         find_subvolume(&state, id)?;
     }
     PolicyChange::of_subvolume(&state, id, |own| *own = edited(*own)).check(&leader, &state)?;
-    // A suspension also shows that the feature version has the command that ends it.
+    // Use the command that resumes expiry only if expiry is suspended somewhere. A suspension can
+    // exist only at a feature version that also has this command.
     let resumes_expiry = request.resumes_expiry && {
         let subvolumes = state.namespace().subvolumes();
         subvolumes.iter().any(|nested| {
@@ -227,7 +230,8 @@ pub(crate) async fn handle_set_policy(
     Ok(response)
 }
 
-/// Refuses the settings that a metadata node of release 0.2.0 would ignore, while the cluster may have one.
+/// Refuses the settings that a metadata node of release 0.2.0 would ignore, while the cluster may
+/// have one.
 pub(super) fn check_supported(state: &MetaState, policy: SubvolumePolicy) -> Result<(), RpcError> {
     let is_new = policy.classes != ClassPolicy::default() || policy.expiry.is_some();
     if is_new && state.cluster().header().feature_version < LIFECYCLE_VERSION {
@@ -243,7 +247,8 @@ async fn set_cluster_classes(
     caller: &Caller,
     classes: ClassPolicy,
 ) -> Result<(), RpcError> {
-    // This also keeps the command out of the log of a cluster that cannot have any classes yet.
+    // Skipping an unchanged policy also keeps the command out of the Raft log of a cluster whose
+    // feature version has no storage classes yet.
     if service
         .raft
         .read_local(|state| state.cluster().header().classes == classes)
@@ -344,7 +349,8 @@ async fn update(
     let previous_quota = quota();
     leader.subvolumes().update(id, derive).await?;
     if quota() != previous_quota && leader.space().has_grants_in(id) {
-        // Mounts would go on accepting writes under the old quota until their next renewals.
+        // Recall everything, or mounts would go on accepting writes within the space that was
+        // granted under the old quota, until their next session renewals.
         leader.leases().all_changed();
     }
     drop(pause);

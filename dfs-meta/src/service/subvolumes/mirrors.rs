@@ -1,4 +1,8 @@
-//! Serves the snapshot stream, and both sides of mirrors. The pages arrive through `Mutate`.
+//! The RPCs for both sides of a mirror, which is a read-only copy of a subvolume in another
+//! cluster.
+//!
+//! The source cluster serves the difference between two snapshots as a stream of pages. The target
+//! cluster receives these pages through `Mutate`, not here.
 
 use bytes::Bytes;
 use dfs_fsm::{
@@ -23,10 +27,11 @@ use crate::{
     },
 };
 
-/// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a few
-/// pages.
+/// A page ends once it refers to this many bytes of file data. An interrupted transfer repeats a
+/// few pages.
 const PAGE_DATA_BYTES_MAX: u64 = 8 << 20;
-/// Maximum number of lost chunks in the state of a target. The transfers after the next replace the others.
+/// Maximum number of lost chunks in a `GetMirrorTarget` response. The next transfer replaces these
+/// chunks, and later transfers replace any further ones.
 const LOST_CHUNKS_MAX: usize = 1 << 15;
 
 pub(crate) async fn handle_read_stream(
@@ -98,7 +103,8 @@ pub(crate) async fn handle_change_mirror(
         .raft
         .read_local(|state| describe(state, id, &request.repository, &change));
     let is_promotion = matches!(change, Change::Promote(_));
-    // A snapshot includes the changes that clients have logged.
+    // Recall the exclusive leases first, so that the snapshot includes the changes in the clients'
+    // write-behind logs.
     let pause = match change {
         Change::TakeSnapshot(_) | Change::SetTarget(_) => {
             Some(leader.leases().pause_exclusive().await)
@@ -177,7 +183,8 @@ pub(crate) async fn handle_get_mirror_credentials(
     }
 }
 
-/// Once the response shows a snapshot as published, every client of the cluster sees it.
+/// Describes the target of a mirror. Once the response shows a snapshot as published, every client
+/// of the cluster sees that snapshot.
 pub(crate) async fn handle_get_mirror_target(
     service: &MetaService,
     caller: &Caller,

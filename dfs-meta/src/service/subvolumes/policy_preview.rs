@@ -1,4 +1,5 @@
-//! `PreviewPolicy`: whether the nodes can satisfy a policy, and what it would do to the existing files.
+//! `PreviewPolicy`: whether the nodes can satisfy a policy, and what it would do to the existing
+//! files.
 
 use std::ops::ControlFlow;
 

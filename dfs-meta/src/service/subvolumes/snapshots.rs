@@ -127,7 +127,8 @@ pub(crate) async fn handle_diff_snapshots(
     let to = request.to.map(SnapshotId);
     let mut changes = service
         .scan_state(move |state| {
-            // The live tree of a mirror's target is its published snapshot.
+            // Clients see the target of a mirror as its last published snapshot, so compare with
+            // that snapshot instead of the tree that is being received.
             let to = to.or_else(|| {
                 let (subvolume, _) = find_snapshot(state, from).ok()?;
                 Some(SnapshotId(state.namespace().mirror_target(subvolume)?.published).max(from))

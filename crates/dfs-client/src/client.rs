@@ -2,6 +2,10 @@
 //!
 //! Namespace operations address inodes by number. Each is sent to the leader and retried until its
 //! deadline. Mutations are applied exactly once.
+//!
+//! With [`Client::write_behind`], the client can instead *log* a change: it reports success at
+//! once, queues the change in an in-memory write-behind log, and sends it to the leader later. *The
+//! log* in this file is that queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -67,8 +71,8 @@ pub enum CreateOutcome {
 /// How the destination of a restore from the trash was determined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreDestination {
-    /// It is the path that the entry had. The cluster checks that no other user has redirected that path,
-    /// for example by taking the name of a deleted directory in `/tmp`.
+    /// It is the path that the entry had. The cluster checks that no other user has redirected that
+    /// path, for example by taking the name of a deleted directory in `/tmp`.
     FormerPath,
     /// The user has named another place.
     Chosen,
@@ -136,7 +140,7 @@ impl Client {
         Self::start(options, None).await
     }
 
-    /// Creates a client that resumes the previous process's session and checkpoints its own state
+    /// Creates a client that resumes the previous process's session and saves its own state
     /// for the next process. The cluster is not contacted until an operation needs the session.
     ///
     /// # Errors
@@ -145,24 +149,24 @@ impl Client {
         Self::start(options, Some(saved)).await
     }
 
-    /// Contacts the cluster only if the certificate has expired. An administrator may have allowed
-    /// its renewal, which must then precede the first request.
+    /// Creates the client. Contacts the cluster only if the certificate has expired: an
+    /// administrator may have allowed its renewal, which must then precede the first request.
     async fn start(options: Options, saved: Option<SavedSession>) -> Result<Self, Error> {
         let credentials = &options.credentials;
         let is_expired = credentials.expires_ns() < credentials.cluster_time_ns();
         let client = Self::new(options, saved, None)?;
         if is_expired {
-            // The first request fails with the same error.
+            // A failure is ignored, because the first request will fail with the same error.
             let renewal = client.refresh_credentials(client.options().rpc_timeout);
             drop(Box::pin(renewal).await);
         }
         Ok(client)
     }
 
-    /// Creates a client for other credentials, which has its own session and connections, but takes its
-    /// write buffers and read-ahead from the memory budget of this one. A server that acts for many
-    /// users thus has one limit. [`Options::memory_bytes`] of the new client only sizes its caches.
-    /// Does not contact the cluster.
+    /// Creates a client for other credentials, which has its own session and connections, but takes
+    /// its write buffers and read-ahead from the memory budget of this one. A server that acts for
+    /// many users thus has one limit. [`Options::memory_bytes`] of the new client only sizes its
+    /// caches. Does not contact the cluster.
     ///
     /// # Errors
     /// The options are invalid.
@@ -311,7 +315,8 @@ impl Client {
             .map_or(ClusterId([0; 16]), |info| info.cluster_id)
     }
 
-    /// Returns the estimate of cluster time.
+    /// Returns this client's estimate of the cluster's clock, from which the leader takes
+    /// timestamps.
     #[must_use]
     pub fn clock(&self) -> Arc<ClusterClock> {
         self.meta().clock().clone()
@@ -331,9 +336,9 @@ impl Client {
         self.writer().stall_timeout(limit)
     }
 
-    /// Returns whether a large commit of any file has taken a step within the last
-    /// [`Options::deadline`]. Saving the data of a failed file counts as one, and so does an upload that
-    /// advances in the queue of a busy storage node.
+    /// Returns whether a large commit of any file has made progress within the last
+    /// [`Options::deadline`]. Saving the data of a failed file also counts as progress, and so does
+    /// an upload that advances in the queue of a busy storage node.
     #[must_use]
     pub fn is_any_commit_advancing(&self) -> bool {
         self.meta().is_any_commit_advancing()
@@ -408,16 +413,17 @@ impl Client {
         self.inner.files.memory().usage()
     }
 
-    /// Returns the connection to the metadata leader, for the administrative RPCs of `dfs-admin-client`.
-    /// Not part of the SDK.
+    /// Returns the connection to the metadata leader, for the administrative RPCs of
+    /// `dfs-admin-client`. Not part of the SDK.
     #[doc(hidden)]
     #[must_use]
     pub fn leader(&self) -> &dfs_rpc::leader::LeaderClient {
         self.meta().leader()
     }
 
-    /// Reads whole blocks of the replica of `chunk` on `node`, given as offset and length, without
-    /// caches or retries, and discards them. Returns `None` if no layout has named the node.
+    /// Reads `range` (an offset and a length, in whole checksum blocks) of the replica of `chunk`
+    /// on `node`, without caches or retries, and discards the data. Returns `None` if the node's
+    /// address is unknown, because no file layout has named the node.
     pub async fn probe_replica(
         &self,
         node: NodeId,
@@ -441,24 +447,26 @@ impl Client {
         &self.inner.locks
     }
 
-    /// Makes this client cache names, attributes and layouts until the result is dropped. There must
-    /// be only one at a time.
+    /// Makes this client cache names, attributes and layouts until the returned `LeaseHolder` is
+    /// dropped. A client must have only one at a time.
     ///
     /// The cache is coherent: the leader recalls what another client is about to change. With
-    /// [`Options::max_staleness`] there are no leases, and results are cached for `timeout` instead.
-    /// A `timeout` of zero disables the cache. It takes up to a quarter of [`Options::memory_bytes`]
-    /// in addition.
+    /// [`Options::max_staleness`] there are no leases, and results are cached for `timeout`
+    /// instead. A `timeout` of zero disables the cache. It takes up to a quarter of
+    /// [`Options::memory_bytes`] in addition.
     #[must_use]
     pub fn cache_metadata(&self, timeout: Duration) -> LeaseHolder {
         LeaseHolder::new(self.meta().clone(), timeout)
     }
 
-    /// Makes this client log changes instead of waiting for them, until the result is dropped. There
-    /// must be only one at a time, and its [`LogSender::run`] must be running.
+    /// Enables write-behind until the returned `LogSender` is dropped: the client completes changes
+    /// locally and queues them in a log, instead of waiting for the leader. A client must have only
+    /// one `LogSender` at a time, and its [`LogSender::run`] must be running.
     ///
-    /// The client logs only what it can decide under exclusive leases, which need
-    /// [`Self::cache_metadata`]. Other clients still see every change that has returned. Returns `None` if
-    /// the credential is read-only or mapped to an identity.
+    /// The client logs a change only if it has exclusive leases on the directories involved, so
+    /// that it can decide the outcome alone. Those leases need [`Self::cache_metadata`]. Other
+    /// clients still see every change that has returned, because the leader recalls the log before
+    /// it answers them. Returns `None` if the credential is read-only or has its user ids mapped.
     #[must_use]
     pub fn write_behind(&self, observer: Arc<dyn LogObserver>) -> Option<LogSender> {
         let scope = self.options().credentials.credential().scope;
@@ -470,7 +478,8 @@ impl Client {
     /// background and through an outage of any length. It becomes the trash entry
     /// `NAME.uncommitted-ID`, with each written range at its offset and holes elsewhere.
     ///
-    /// Nothing is saved if the file has no name. Clones are left out.
+    /// Nothing is saved if the file has no name. Ranges that were cloned from other files are left
+    /// out.
     pub fn enable_salvage(&self) {
         self.inner.files.enable_salvage();
     }
@@ -482,7 +491,8 @@ impl Client {
     pub async fn wait_for_salvage(&self) -> Result<(), Error> {
         let files = &self.inner.files;
         let is_advancing = || self.meta().is_any_commit_advancing();
-        // The data is lost when the caller exits, so even a cluster that is too small gets the whole deadline.
+        // The data is lost when the caller exits, so wait for the whole deadline even if the
+        // cluster has too few nodes for a write.
         let saved = files
             .writer()
             .within_deadline(files.wait_for_salvage(), is_advancing, |_| false);
@@ -491,7 +501,8 @@ impl Client {
         })
     }
 
-    /// Waits until all changes that are logged now are durable or lost; see [`Self::check_log`].
+    /// Waits until all changes that are in the write-behind log now are durable or lost.
+    /// [`Self::check_log`] reports a loss.
     ///
     /// # Errors
     /// The deadline expired. The changes stay in the log.
@@ -499,24 +510,26 @@ impl Client {
         self.meta().drain_log().await
     }
 
-    /// Checks that no logged change has been lost.
+    /// Checks that no change in the write-behind log has been lost.
     ///
     /// # Errors
-    /// The loss. Until [`Self::acknowledge_log_failure`], so do all changes of names and attributes.
+    /// A change has been lost. All changes of names and attributes then fail too, until
+    /// [`Self::acknowledge_log_failure`] is called.
     pub fn check_log(&self) -> Result<(), Error> {
         self.meta().log().check()
     }
 
-    /// Returns whether the cluster or the quota is known to be so full that a write of `bytes` to the file
-    /// with the attributes `attr` might be refused. Sends no request.
+    /// Returns whether the cluster or the quota is known to be so full that a write of `bytes` to
+    /// the file with the attributes `attr` might be refused. Sends no request.
     #[must_use]
     pub fn is_short_of_space(&self, attr: &Attr, bytes: u64) -> bool {
         let space = self.meta().sessions().space();
         space.may_refuse(attr.subvolume, bytes)
     }
 
-    /// Keeps space set aside for writes to the file with the attributes `attr`, also while there are
-    /// none, so that they can continue through an outage.
+    /// Keeps the client's space grant (space that the leader has promised in advance) for the file
+    /// with the attributes `attr`, even while nothing is written. Writes can then continue while
+    /// the leader is unavailable.
     #[must_use]
     pub fn keep_space_for(&self, attr: &Attr) -> GrantKeeper {
         self.meta().sessions().space().keep(attr.subvolume)
@@ -525,7 +538,7 @@ impl Client {
     /// Like [`Self::check_log`], but allows changes again.
     ///
     /// # Errors
-    /// The loss, once.
+    /// A change has been lost. Only the first call after the loss returns the error.
     pub fn acknowledge_log_failure(&self) -> Result<(), Error> {
         self.inner.log.acknowledge_failure()
     }
@@ -536,9 +549,11 @@ impl Client {
         self.meta().sessions().renew_now();
     }
 
-    /// Logs the first commit of a small file if that is possible, and returns whether it is. The file then
-    /// has its name for this client. Only in that case `on_commit` is called, for the callback that
-    /// receives the result; it must not call the client.
+    /// Puts the first commit of a small file into the write-behind log if that is possible, and
+    /// returns whether it did. The file's name is then visible to this client.
+    ///
+    /// `on_commit` is called only if the commit is logged. It returns the callback that receives
+    /// the commit's result, and must not call the client.
     ///
     /// # Errors
     /// The log has stayed full until the deadline.
@@ -550,7 +565,7 @@ impl Client {
         self.inner.log.log_commit(file, on_commit).await
     }
 
-    /// Returns what this client may use without a request.
+    /// Returns the cached names and attributes, which this client may use without a request.
     #[must_use]
     pub fn metadata_cache(&self) -> &MetadataCache {
         self.meta().cache()
@@ -566,7 +581,8 @@ impl Client {
             .await
     }
 
-    /// Logs `op` if that is possible, and otherwise sends it.
+    /// Puts `op` into the write-behind log if that is possible, and otherwise sends it to the
+    /// leader.
     async fn change_namespace(&self, operation: String, op: Op) -> Result<NamespaceChange, Error> {
         let log = &self.inner.log;
         let logged = match &op {
@@ -607,8 +623,11 @@ impl Client {
         required_attr(self.meta().mutate(operation, op).await?.attr)
     }
 
-    /// Sends a read whose response is cached, and returns that with its ticket. `inodes` lists the inodes
-    /// whose attributes a response has. If the log changes one of them, it is drained and the read repeated.
+    /// Sends a read whose response will be cached. Returns the response, and the ticket that the
+    /// cache needs to tell whether the response is still current.
+    ///
+    /// `inodes` lists the inodes whose attributes are in a response. If the write-behind log has a
+    /// change to one of them, the log is drained and the read is repeated.
     async fn cached_read<Q: UnaryRequest>(
         &self,
         operation: &str,
@@ -648,8 +667,9 @@ impl Client {
         self.lookup_for(parent, name, LookupIntent::Unknown).await
     }
 
-    /// Like [`Self::lookup`]. In a directory that many clients change, `intent` saves a client that
-    /// [caches](Self::cache_metadata) the request of its next step.
+    /// Like [`Self::lookup`]. In a directory that many clients change, `intent` lets the leader add
+    /// what the caller needs next, such as the file's layout. That saves a request if the client
+    /// [caches](Self::cache_metadata) metadata.
     ///
     /// # Errors
     /// Same as [`Self::lookup`].
@@ -694,13 +714,14 @@ impl Client {
         attr.ok_or_else(|| Error::rejected(ErrorCode::NotFound, operation))
     }
 
-    /// Looks up `names` as consecutive components of a path below `parent`, with one request per 64.
-    /// Follows no symbolic link. With `xattr_prefix`, also returns those extended attributes of the last
-    /// component whose names start with it, as of the same instant as its attributes.
+    /// Looks up `names` as consecutive components of a path below `parent`, with one request
+    /// per 64. Follows no symbolic link. With `xattr_prefix`, also returns those extended
+    /// attributes of the last component whose names start with it, as of the same instant as its
+    /// attributes.
     ///
     /// # Errors
-    /// `InvalidArgument` or `NameTooLong` for an invalid name, `PermissionDenied` if a directory may
-    /// not be searched or the extended attributes may not be read, or the deadline expired.
+    /// `InvalidArgument` or `NameTooLong` for an invalid name, `PermissionDenied` if a directory
+    /// may not be searched or the extended attributes may not be read, or the deadline expired.
     pub async fn lookup_path(
         &self,
         mut parent: InodeId,
@@ -764,7 +785,7 @@ impl Client {
         Ok(attr)
     }
 
-    /// Checks that the metadata nodes respond. This is no use of the cache.
+    /// Checks that the metadata nodes respond. Bypasses the cache.
     ///
     /// # Errors
     /// The credential is rejected, or the deadline expired.
@@ -775,9 +796,9 @@ impl Client {
         self.query(&operation, request).await.map(drop)
     }
 
-    /// Returns the first names of `inodes` (at most [`NAME_REQUEST_INODES_MAX`]) and of their
-    /// ancestors, in no particular order. Inodes without a name are omitted, and so are names in
-    /// directories that the credential may not list.
+    /// Returns one name for each of `inodes` (at most [`NAME_REQUEST_INODES_MAX`]) and for each of
+    /// their ancestors, in no particular order. Inodes without a name are omitted, and so are names
+    /// in directories that the credential may not list.
     ///
     /// # Errors
     /// There are too many inodes, or the deadline expired.
@@ -962,7 +983,8 @@ impl Client {
             kind: v1::SpaceKind::Inodes,
             subvolume: reservation.inherited().subvolume,
         };
-        // The first creator of the name has been charged for the inode.
+        // If the file was joined, the first creator of the name has already counted the inode
+        // against the quota.
         let inodes = u64::from(!is_joined);
         let charge = charge_space(self.meta(), pool, inodes, async { Ok(()) }).await?;
         let file = ClusterFile::new_named(&self.inner.files, reservation, charge);
@@ -984,14 +1006,15 @@ impl Client {
         mut file: NewFile,
     ) -> Result<ClusterFile, Error> {
         check_not_snapshot(dir.ino)?;
-        // The leader maps the owner too, but this file has no reservation to learn that from.
+        // If the credential maps user ids, a named file learns its mapped owner from the leader's
+        // name reservation. This file has no reservation, so apply the mapping here.
         let identity = self.options().credentials.credential().scope.identity;
         (file.uid, file.gid) = identity.map(file.uid, file.gid);
         ClusterFile::new_unnamed(&self.inner.files, dir, file).await
     }
 
-    /// Opens a regular file for reading and writing. Two files that are opened separately see each
-    /// other's changes only like those of another client.
+    /// Opens a regular file for reading and writing. If a file is opened twice, the two
+    /// `ClusterFile`s see each other's changes only as they would see those of another client.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `InvalidArgument` for other kinds, or the deadline expired.
@@ -999,8 +1022,8 @@ impl Client {
         ClusterFile::open(&self.inner.files, ino).await
     }
 
-    /// Returns the layouts of `inodes`, with one request per 256 that are not cached. Omits inodes that
-    /// do not exist, are not regular files, may not be read, or have more than 8 extents.
+    /// Returns the layouts of `inodes`, with one request per 256 that are not cached. Omits inodes
+    /// that do not exist, are not regular files, may not be read, or have more than 8 extents.
     ///
     /// # Errors
     /// The deadline expired.
@@ -1177,8 +1200,8 @@ impl Client {
             .await
     }
 
-    /// Like [`Self::unlink`], but only if the name refers to the inode `expected`, and that has not changed
-    /// since it had these attributes.
+    /// Like [`Self::unlink`], but only if the name refers to the inode `expected`, and that inode
+    /// has not changed since `expected` was read.
     ///
     /// # Errors
     /// Also `PreconditionFailed`.
@@ -1216,8 +1239,9 @@ impl Client {
             .await
     }
 
-    /// Like [`Self::rmdir`], on behalf of the user `caller_uid`. It also removes a directory that has an S3
-    /// lifecycle rule, and ends the rule, if the credential may change the rules of the bucket.
+    /// Like [`Self::rmdir`], on behalf of the user `caller_uid`. It also removes a directory that
+    /// has an S3 lifecycle rule, and ends the rule, if the credential may change the rules of the
+    /// bucket.
     ///
     /// # Errors
     /// Also `NotPermitted` if the sticky bit of a directory protects an entry from that user.
@@ -1239,8 +1263,9 @@ impl Client {
             .await
     }
 
-    /// Like [`Self::rmdir`], but only if the name refers to the directory `expected`, and that has not
-    /// changed since it had these attributes. No mount may have it as its root, open or in its cache.
+    /// Like [`Self::rmdir`], but only if the name refers to the directory `expected`, and that
+    /// directory has not changed since `expected` was read. No mount may have it as its root, open
+    /// or in its cache.
     ///
     /// # Errors
     /// Also `PreconditionFailed`.
@@ -1264,13 +1289,14 @@ impl Client {
         NamespaceChange::from_wire(self.meta().mutate(operation, op).await?)
     }
 
-    /// Removes `subdirectories`, given by parent and name with the innermost first, and then the directory
-    /// `name`. Their S3 lifecycle rules end with them. If one of them cannot be removed, nothing changes.
+    /// Removes `subdirectories`, given by parent and name with the innermost first, and then the
+    /// directory `name`. Their S3 lifecycle rules end with them. If one of them cannot be removed,
+    /// nothing changes.
     ///
     /// # Errors
-    /// Same as [`Self::rmdir`], for any of the directories. `NotPermitted` for an administrator's subvolume
-    /// or a rule that the credential may not change. `InvalidArgument` for more than 2,048 subdirectories,
-    /// or if a metadata node still runs release 0.3.0.
+    /// Same as [`Self::rmdir`], for any of the directories. `NotPermitted` for an administrator's
+    /// subvolume or a rule that the credential may not change. `InvalidArgument` for more than
+    /// 2,048 subdirectories, or if a metadata node still runs release 0.3.0.
     pub async fn rmdir_with_rules(
         &self,
         parent: InodeId,
@@ -1302,7 +1328,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume
     /// or an S3 lifecycle rule that the credential may not change,
-    /// `PermissionDenied` for a credential that is mapped to an identity, or the deadline expired.
+    /// `PermissionDenied` for a credential whose user ids are mapped, or the deadline expired.
     pub async fn remove_tree(
         &self,
         parent: InodeId,
@@ -1411,8 +1437,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if the entry is not in the trash or `parent` does not exist, `AlreadyExists` if
-    /// the name is taken, `PermissionDenied` if another user may have redirected the former path, or
-    /// the deadline expired.
+    /// the name is taken, `PermissionDenied` if another user may have redirected the former path,
+    /// or the deadline expired.
     pub async fn restore_from_trash(
         &self,
         id: InodeId,
@@ -1454,8 +1480,8 @@ impl Client {
         }
     }
 
-    /// Lists a page of the entries whose path starts with a prefix, in byte order of their paths. Omits
-    /// the entries of directories that the credential may not read.
+    /// Lists a page of the entries whose path starts with a prefix, in byte order of their paths.
+    /// Omits the entries of directories that the credential may not read.
     ///
     /// # Errors
     /// `PermissionDenied` if the prefix is outside the subtree of the credential, or the deadline

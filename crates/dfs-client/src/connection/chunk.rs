@@ -1,5 +1,5 @@
-//! The `QueueUpload`, `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks`, `DecodeChunk` and `StatChunks`
-//! RPCs. Retries are up to the callers.
+//! The `QueueUpload`, `PutChunk`, `PutBatch`, `GetChunk`, `ReadBlocks`, `DecodeChunk` and
+//! `StatChunks` RPCs. Retries are up to the callers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,7 +36,7 @@ const MIN_BYTES_PER_S: u64 = 1 << 20;
 /// Maximum number of concurrent `DecodeChunk` requests for one range.
 const DECODES_MAX: usize = 4;
 
-/// The inputs of a new chunk's id.
+/// The values from which a new chunk's id is derived.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkIdParts {
     pub(crate) upload_id: UploadId,
@@ -65,7 +65,8 @@ pub(crate) struct Placement {
     pub(crate) targets: Vec<PlacementTarget>,
     /// Number of these nodes on which the chunk must be durable.
     pub(crate) write_quorum: u32,
-    /// The limit for which the capabilities are valid.
+    /// The limit on uncommitted uploads. The write capabilities are signed over it, so each upload
+    /// must carry it.
     pub(crate) upload_limit: Option<v1::UploadLimit>,
 }
 
@@ -84,8 +85,9 @@ impl Placement {
         (target, forward)
     }
 
-    /// Returns the targets that have proved in `response` that they have stored `puts`. The word of
-    /// the primary counts only for itself.
+    /// Returns the targets that have proved in `response`, with a signed acknowledgement, that they
+    /// have stored `puts`. The primary's report that another node has stored them does not count
+    /// without that node's acknowledgement.
     fn acknowledged_nodes(
         &self,
         primary: NodeId,
@@ -139,7 +141,8 @@ pub(crate) struct PutOutcome {
     pub(crate) nodes: Vec<NodeId>,
     /// Nodes that failed to store the chunk.
     pub(crate) failed: Vec<(NodeId, RpcError)>,
-    /// The capability for the chunk, if the write quorum was reached.
+    /// The capability (a signed token) with which the client may commit and read the chunk, if the
+    /// write quorum was reached.
     pub(crate) receipt: Capability,
 }
 
@@ -156,24 +159,28 @@ pub(crate) fn transfer_timeout(rpc_timeout: Duration, bytes: u64) -> Duration {
     rpc_timeout + Duration::from_millis(bytes * 1000 / MIN_BYTES_PER_S)
 }
 
-/// An upload leaves a queue after this many deadlines, and tries another node. A node that is nearly
-/// stuck, or that invents its progress, could otherwise hold the upload forever.
+/// An upload gives up waiting in a node's queue after this many times `Options::deadline`, and
+/// tries another node. A node that is nearly stuck, or that reports false progress, could otherwise
+/// hold the upload forever.
 const QUEUE_DEADLINES_MAX: u32 = 8;
 
 /// An upload that may send its data.
 struct AdmittedUpload<'a> {
     meta: &'a MetaClient,
     slot: WindowSlot<'a>,
-    /// Starts after the wait in the queue, which says nothing about the node as a source of reads.
+    /// Measures the request. It starts after the wait in the upload queue, because reads choose
+    /// their replica by these measurements, and that wait says nothing about reads.
     in_flight: InflightGuard,
     queue_time: Duration,
 }
 
-/// Waits for the turn of the upload that `describe` returns, unless the window of `primary` has room.
+/// Waits until an upload may send its data. If the upload window of `primary` (the number of
+/// concurrent uploads that this client may send unannounced) is full, the upload first waits in the
+/// node's queue. `describe` returns the upload's description for that queue.
 ///
 /// # Errors
-/// The primary or the connection to it failed, its queue did not advance for `timeout`, or the turn
-/// did not come within [`QUEUE_DEADLINES_MAX`] deadlines.
+/// The primary or the connection to it failed, its queue did not advance for `timeout`, or the
+/// upload was not admitted within [`QUEUE_DEADLINES_MAX`] deadlines.
 async fn admit<'a>(
     meta: &'a MetaClient,
     nodes: &StoragePool,
@@ -294,9 +301,9 @@ pub(crate) async fn put(
     Ok(put_outcomes(nodes, admitted, placement, primary, &[&put], response)?.remove(0))
 }
 
-/// Sends small chunks that fit into one frame to `primary`, which forwards them to the other nodes
-/// of `placement`. Returns the outcome of each, or `None` if this process or the node has too many
-/// framed connections.
+/// Sends small chunks to `primary` in one request on a framed connection (see `framed_pool`), and
+/// `primary` forwards them to the other nodes of `placement`. Returns the outcome of each, or
+/// `None` if this process or the node has too many framed connections.
 ///
 /// # Errors
 /// The primary or the connection to it failed.
@@ -338,8 +345,8 @@ pub(crate) async fn put_batch(
     }
 }
 
-/// Returns the outcome of each chunk of an upload, and records its duration and whether the primary is
-/// busy.
+/// Returns the outcome of each chunk of an upload, and records its duration and whether the primary
+/// is busy.
 fn put_outcomes(
     nodes: &StoragePool,
     admitted: AdmittedUpload<'_>,
@@ -505,7 +512,8 @@ pub(crate) async fn get(
         .await
 }
 
-/// Has `node` compute a range like that of [`get`] from the stripe of the chunk.
+/// Has `node` reconstruct a range of an erasure-coded chunk from the other chunks of its stripe.
+/// The range must be aligned as for [`get`].
 ///
 /// # Errors
 /// The node or the connection failed, or the node could not decode the range.
@@ -569,7 +577,7 @@ fn check_header(header: &v1::GetChunkHeader, offset: u32, length: u32) -> Result
     Ok(())
 }
 
-/// Returns the element of a `ReadBlocks` request for a range like that of [`get`].
+/// Returns the element of a `ReadBlocks` request for a range that is aligned as for [`get`].
 pub(crate) fn range_to_wire(chunk: &ChunkRef, (offset, length): (u32, u32)) -> v1::ChunkRange {
     v1::ChunkRange {
         chunk_id: convert::id_bytes(chunk.id.as_bytes()),

@@ -1,4 +1,7 @@
 //! The framed connections of a client to one storage node, and their limits.
+//!
+//! A *framed* connection carries one request at a time as a length-prefixed message, without
+//! HTTP/2. Small reads and batches of small chunks use these connections instead of gRPC.
 
 use std::sync::{Arc, LazyLock};
 
@@ -7,12 +10,13 @@ use dfs_rpc::transport::FramedPool;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 
-/// Maximum number of connections of each pool, and so of concurrent requests. Further small chunks
-/// form larger batches, so that a node with more disks than this is kept busy too.
+/// Maximum number of connections of each pool, and so of concurrent requests. When all are busy,
+/// the waiting small chunks form larger batches, which keeps even a node with more disks than
+/// connections busy.
 const CONNECTIONS_MAX: usize = 32;
 
-/// Limits the framed connections of the process to a quarter of its descriptors, and to about 64 MiB
-/// of TLS buffers.
+/// Limits the framed connections of the process to a quarter of its descriptors, and to about
+/// 64 MiB of TLS buffers.
 static DESCRIPTORS: LazyLock<Semaphore> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     Semaphore::new((limit / 4).min(1024) as usize)
@@ -35,10 +39,12 @@ impl FramedPools {
         }
     }
 
-    /// Returns the permits of batches, one for each connection for writes.
+    /// Returns the semaphore that limits the concurrent batches of small chunks to the number of
+    /// write connections.
     ///
-    /// A batch takes its permit before it asks the node for a turn. Otherwise it could hold the node's
-    /// memory without a connection, while the batches on all connections wait for that memory.
+    /// A batch takes its permit before it enters the node's upload queue. Otherwise the node could
+    /// admit it and set memory aside for it while it has no connection, and the batches that occupy
+    /// all connections would wait for that memory forever.
     pub(crate) fn batch_permits(&self) -> Arc<Semaphore> {
         self.batch_permits.clone()
     }

@@ -5,6 +5,14 @@
 //!
 //! Mutations are applied exactly once: each is retried with the same sequence number until it gets
 //! a response or the deadline expires, even if its caller is cancelled.
+//!
+//! Some terms in this file:
+//!
+//! - The *log* is the write-behind log: the changes that the client has completed locally, but that
+//!   the leader has not applied yet.
+//! - A *holder* is the id under which the leader knows this client's cache leases.
+//! - A *pin* keeps garbage collection away from an open file or from uncommitted chunks.
+//! - A *reservation* keeps the name of a new file free until the file's first commit.
 
 use std::{
     sync::{
@@ -53,8 +61,9 @@ use crate::{
     types::required_attr,
 };
 
-/// Interval at which a request without a response triggers a probe for a new leader. Longer than
-/// any healthy response takes, and short enough that a frozen leader costs less than a second.
+/// Interval at which a request without a response triggers a probe for a new leader. It is longer
+/// than any healthy response takes, and short enough that a frozen leader delays a request by less
+/// than a second.
 const PROBE_INTERVAL: Duration = Duration::from_millis(700);
 /// Backoff while there is no leader. An election takes about a second, so short delays find the new
 /// leader quickly.
@@ -72,31 +81,37 @@ const INODE_NUMBER_LEASE_MIN: u32 = 1024;
 const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum number of mutations in flight.
 const MUTATIONS_MAX: usize = 512;
-/// Time during which closed write-once files are collected for one `Seal` request.
+/// Time during which closed write-once files are collected for one `Seal` request, which makes them
+/// immutable.
 const SEAL_DELAY: Duration = Duration::from_millis(100);
-/// Delay between two attempts to store or commit accepted data for which there is no space.
+/// Delay between two attempts to store or commit data for which there is no space, although the
+/// application's write has already succeeded.
 const SPACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of files per `Seal` request.
 const SEAL_FILES_MAX: usize = 1024;
 
-/// The metadata cache may take this fraction of the memory limit, in addition to it.
+/// The metadata cache may take `Options::memory_bytes` divided by this number, in addition to that
+/// limit.
 const CACHE_MEMORY_DIVISOR: u64 = 4;
 
 /// Which node serves a request, and what kind of request it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Route {
-    /// The leader. A retry suggests a new leader, so it triggers a renewal of the session.
+    /// The leader. A retry suggests that the leader has changed, so it also triggers a renewal of
+    /// the session, which reports the session's state to the new leader.
     Leader,
     /// The leader, for a request that a timer sends. Its retries trigger no renewal.
     Periodic,
     /// The leader, for a mutation.
     Mutation(Option<HolderId>),
-    /// Like `Mutation`, for logged changes. They belong to whichever holder the client is.
+    /// Like `Mutation`, for a batch from the write-behind log. Each attempt is sent in the name of
+    /// the client's holder at that time.
     Batch,
-    /// Like `Mutation`, but not sent after its caller has given up: it could destroy data that was
-    /// written since.
+    /// Like `Mutation`, for a change that removes a name. It is not sent after its caller has given
+    /// up, because it could destroy data that was written since.
     Removal(Option<HolderId>),
-    /// The leader, for a request that must not recall this client's own exclusive leases.
+    /// The leader, in the name of this client's holder, so that the request does not recall this
+    /// client's own exclusive leases.
     Holder,
     /// Any node if [`Options::max_staleness`] is set, and otherwise the leader.
     Read,
@@ -134,7 +149,7 @@ struct CallState<'a> {
     retry: Retry,
     path: &'static str,
     encode: &'a (dyn Fn() -> Bytes + Sync),
-    /// The end of [`Options::deadline`], if the call may be retried beyond it.
+    /// When [`Options::deadline`] ends. Set only if the call may be retried beyond that time.
     soft_deadline: Option<Instant>,
     /// When a mutation first found no replica of a chunk that it commits.
     replicas_missing_since: OnceLock<Instant>,
@@ -156,7 +171,7 @@ pub(crate) struct MetaClient {
     mutation_permits: Semaphore,
     /// The latest error after which a request was retried, to explain a stalled operation.
     last_retried: Mutex<Option<(Instant, RpcError)>>,
-    /// When any commit that takes several requests has last got a response.
+    /// When any multi-request commit last got a response.
     last_commit_step: Mutex<Option<Instant>>,
     /// When the queue of a busy storage node has last advanced for an upload of this client.
     last_upload_queue_step: Mutex<Option<Instant>>,
@@ -176,7 +191,8 @@ impl MetaClient {
             },
             overload_backoff: options.retry,
             attempts_max: options.retry_attempts_max,
-            // A probe is a session renewal, which a node may not send.
+            // A probe for a new leader is a session renewal, which the credentials of storage and
+            // metadata nodes may not send.
             probe_interval: (!options.credentials.credential().role.is_node())
                 .then_some(PROBE_INTERVAL),
             shutdown: tasks.stop_token().clone(),
@@ -220,7 +236,7 @@ impl MetaClient {
         self.feature_version.load(Ordering::Relaxed) >= 4
     }
 
-    /// Records the announcement in a response to the renewal of a session.
+    /// Records the feature version that the leader announces in its response to a session renewal.
     pub(crate) fn observe_renewal(&self, response: &v1::RenewSessionResponse) {
         self.feature_version
             .store(response.feature_version, Ordering::Relaxed);
@@ -264,14 +280,15 @@ impl MetaClient {
                 self.wait_within_deadline(Retry::UntilDeadline, self.log.wait_for(position));
             match Box::pin(drained).await {
                 Some(()) => return Ok(()),
-                // The log includes the data of small files.
+                // The log includes the data of small files, so it makes progress while uploads do.
                 None if self.is_upload_queue_advancing() => {}
                 None => return Err(self.stalled("apply the logged changes".to_owned())),
             }
         }
     }
 
-    /// Drains the log if the leader may lack a change for which `is_logged` holds.
+    /// Drains the log if `is_logged`, given the cache, finds a logged change that the leader may
+    /// not have applied yet.
     pub(crate) async fn drain_log_if(
         &self,
         is_logged: impl FnOnce(&LeaseCache) -> bool,
@@ -310,8 +327,8 @@ impl MetaClient {
         Ok(codec::decode(response.await?)?)
     }
 
-    /// Not generic, so that the retry loops are compiled once. Boxed, so that the futures of all
-    /// operations stay small.
+    /// The body of `call`. It is not generic, so that the retry loops are compiled only once, and
+    /// it is boxed, so that the futures of all operations stay small.
     fn call_encoded<'a>(
         &'a self,
         route: Route,
@@ -379,8 +396,9 @@ impl MetaClient {
             result => return result,
         };
         let error = RpcError::from(status.clone());
-        // All replicas of an uploaded chunk are gone. That may be permanent, and a sequence number
-        // that stays open would eventually block all other mutations.
+        // All replicas of an uploaded chunk are gone, which may be permanent. Give up after the
+        // deadline even if the mutation is otherwise retried forever, because a sequence number
+        // without a result would eventually block all other mutations of the session.
         if matches!(
             call.route,
             Route::Mutation(_) | Route::Removal(_) | Route::Batch
@@ -437,7 +455,8 @@ impl MetaClient {
     }
 
     /// Returns the session for a read. Follower reads must not wait for a leader, so they use the
-    /// last session even if it has expired. The renewal task replaces it and restores the pins.
+    /// last session even if it has expired. The renewal task replaces an expired session and
+    /// restores its pins.
     pub(crate) async fn session_for_read(&self) -> Result<Arc<Session>, Error> {
         let last = self.sessions.last_session();
         match last.filter(|_| self.followers.is_some()) {
@@ -487,27 +506,30 @@ impl MetaClient {
         *self.last_commit_step.lock() = Some(Instant::now());
     }
 
-    /// Returns whether that has happened within the last deadline, or uploads are advancing in a queue.
+    /// Returns whether a multi-request commit has got a response within the last
+    /// `Options::deadline`, or uploads are advancing in a storage node's queue.
     pub(crate) fn is_any_commit_advancing(&self) -> bool {
         let last_step = *self.last_commit_step.lock();
         last_step.is_some_and(|at| at.elapsed() < self.options.deadline)
             || self.is_upload_queue_advancing()
     }
 
-    /// Records that a busy storage node has stored an upload of this client, or one that was ahead of it.
+    /// Records that a busy storage node has stored an upload of this client, or an upload that was
+    /// ahead of it in the node's queue.
     pub(crate) fn record_upload_queue_step(&self) {
         *self.last_upload_queue_step.lock() = Some(Instant::now());
     }
 
-    /// Returns whether that has happened within the last deadline. It is progress for every file, because
-    /// the uploads of all files wait for the same memory and permits.
+    /// Returns whether an upload has advanced in a storage node's queue within the last
+    /// `Options::deadline`. That is progress for every file, because the uploads of all files wait
+    /// for the same memory and permits.
     pub(crate) fn is_upload_queue_advancing(&self) -> bool {
         let last_step = *self.last_upload_queue_step.lock();
         last_step.is_some_and(|at| at.elapsed() < self.options.deadline)
     }
 
-    /// Delays the retry of a request that has found no space for data that must not be dropped. Returns
-    /// false if the client is closing.
+    /// Delays the retry of a request that has found no space for data that must not be dropped.
+    /// Returns false if the client is closing.
     pub(crate) async fn wait_for_space(&self, error: &Error) -> bool {
         tracing::debug!(%error, "no space for accepted data; retrying");
         self.record_retry(RpcError::new(error.code(), error.to_string()));
@@ -515,7 +537,8 @@ impl MetaClient {
         self.keeps_retrying(Retry::Forever)
     }
 
-    /// Returns the error for an operation whose deadline expired while it waited for other requests.
+    /// Returns the error for an operation whose deadline expired while it waited for other
+    /// requests.
     pub(crate) fn stalled(&self, operation: String) -> Error {
         let deadline = self.options.deadline;
         let last_retried = self.last_retried.lock().clone();
@@ -572,8 +595,8 @@ impl MetaClient {
         let request = || v1::OpenSessionRequest {
             client_id: convert::id_bytes(client_id.as_bytes()),
             description: self.options.description.clone(),
-            // Files that were pinned in an expired session could be deleted before the first
-            // renewal.
+            // Send the pins at once. Otherwise the files that were pinned in an expired session
+            // could be deleted before the first renewal of the new session.
             pins: Some(convert::pins_to_wire(self.sessions.pins().delta(true).pins)),
         };
         let sent_ns = boot_now_ns();
@@ -603,12 +626,13 @@ impl MetaClient {
     }
 
     /// Returns the current session. If its lease has run out locally, first renews it to learn
-    /// whether the cluster has expired it. The periodic renewal could come much later, because timers
-    /// stop while the machine is suspended. Without a prompt response, the session is kept.
+    /// whether the cluster has expired it. The periodic renewal could come much later, because
+    /// timers stop while the machine is suspended. Without a prompt response, the session is kept.
     pub(crate) async fn verified_session(&self) -> Result<Arc<Session>, Error> {
         let session = self.session().await?;
         let is_known = || session.is_lost() || !session.lease_may_be_expired();
-        // The first renewal to finish may have started before the machine was suspended.
+        // Wait for up to two renewals, because the first to finish may have started before the
+        // machine was suspended.
         let renewals = self.sessions.renew_until(2, is_known);
         let limit = VERIFY_TIMEOUT.min(self.options.deadline / 2);
         if tokio::time::timeout(limit, renewals).await.is_err() {
@@ -643,8 +667,9 @@ impl MetaClient {
         }
     }
 
-    /// Runs a mutation that does not depend on a session's state, after all logged changes. If the session expired before the
-    /// mutation was applied, retries it in a new session, unless the caller has lost a lock with it.
+    /// Runs a mutation that does not depend on a session's state, after all logged changes. If the
+    /// session expired before the mutation was applied, retries it in a new session, unless the
+    /// caller has lost a file lock with the expired session.
     pub(crate) async fn mutate(
         self: &Arc<Self>,
         operation: String,
@@ -654,7 +679,8 @@ impl MetaClient {
         self.mutate_beside_log(operation, op).await
     }
 
-    /// Like [`Self::mutate`], for a mutation that may overtake the logged changes because it is invisible.
+    /// Like [`Self::mutate`], but does not wait for the log. This is for mutations that other
+    /// clients cannot observe, so that their order does not matter.
     pub(crate) async fn mutate_beside_log(
         self: &Arc<Self>,
         operation: String,
@@ -691,7 +717,8 @@ impl MetaClient {
         operation: &str,
         op: Op,
     ) -> Result<MutateResponse, Error> {
-        // Follower reads might not include the client's own change.
+        // A client that reads from followers is read-only, because its reads might not include its
+        // own changes.
         if self.followers.is_some() {
             return Err(Error::rejected(ErrorCode::ReadOnly, operation));
         }
@@ -702,7 +729,9 @@ impl MetaClient {
         {
             Box::pin(self.report_abandoned(session)).await?;
         }
-        // The leader can take only the reservations into account that it knows.
+        // Under an exclusive lease, the client reserves names without telling the leader. If such a
+        // reservation may conflict with this mutation, report it first with a renewal, so that the
+        // leader can reject the mutation.
         let is_unknown = || {
             self.cache.update(|table, now| {
                 session
@@ -722,7 +751,8 @@ impl MetaClient {
                 .await
                 .ok_or_else(|| self.stalled(operation.to_owned()))?;
         }
-        // The leader lets a session write behind once it has seen a batch of it.
+        // The leader allows write-behind only to a session that has sent a batch, so announce it
+        // with an empty batch.
         if self.log.is_enabled() && !session.set_write_behind_announced(true) {
             let batch = v1::Batch {
                 id: u64::MAX,
@@ -771,7 +801,8 @@ impl MetaClient {
         Ok(response)
     }
 
-    /// Returns the highest directory that the credential can reach, or if that is gone, the root.
+    /// Returns the top directory of the credential's subtree, or the root if that directory is
+    /// gone.
     pub(crate) async fn subtree_root(&self) -> InodeId {
         let scope = self.options.credentials.credential().scope;
         let mut dir = InodeId::ROOT;
@@ -808,8 +839,9 @@ impl MetaClient {
         Ok((session, result?))
     }
 
-    /// Returns an unused inode number. Leased ranges are never checkpointed, so a process that
-    /// resumes the session cannot reuse a number.
+    /// Returns an unused inode number. The leader leases ranges of numbers to the session. They are
+    /// not saved with the session, so a process that resumes it leases a new range and cannot reuse
+    /// a number.
     pub(crate) async fn allocate_inode_in(
         &self,
         session: &Session,
@@ -825,10 +857,11 @@ impl MetaClient {
                 return Ok(InodeId(ino));
             }
             if session.mark_leased_inodes() {
-                // From now on, a new leader waits for this session.
+                // A session with inode numbers may have name reservations, so a new leader waits
+                // for its report. The client must therefore notice a failover promptly.
                 self.leader.probe_during_long_polls();
-                // The first write needs a grant. This renewal also makes the renewal task start watching
-                // for reservations.
+                // The first write needs a space grant, so ask for one now. The renewal that asks
+                // also makes the renewal task start watching for name reservations.
                 self.sessions.space().prefetch(SubvolumeId::NONE);
             }
             let count = (lease.count * 2).clamp(INODE_NUMBER_LEASE_MIN, INODE_NUMBER_LEASE_MAX);
@@ -844,8 +877,8 @@ impl MetaClient {
         }
     }
 
-    /// Asks the leader, in the background, to delete the uncommitted chunks of `upload_id`. No commit
-    /// of theirs may be unresolved.
+    /// Asks the leader, in the background, to delete the uncommitted chunks of `upload_id`. There
+    /// must be no commit of these chunks whose outcome is unknown.
     pub(crate) fn abandon_upload(self: &Arc<Self>, session: &Arc<Session>, upload_id: UploadId) {
         session.reservations().abandon_upload(upload_id);
         self.report_abandoned_later(session);
@@ -860,7 +893,8 @@ impl MetaClient {
         let session = session.clone();
         self.tasks.spawn_until_stopped(Box::pin(async move {
             if let Err(error) = meta.report_abandoned(&session).await {
-                // Renewals end the reservations too, and the chunks become orphans.
+                // Nothing is leaked: the next session renewals end the reservations too, and the
+                // chunks are collected as orphans.
                 tracing::debug!(%error, "cannot report abandoned files");
             }
         }));
@@ -889,8 +923,8 @@ impl MetaClient {
     }
 
     /// Gives up the right of `session` to modify the write-once file `ino`. Sealing is not needed
-    /// for durability, and the end of the session implies it. It is therefore sent in the background
-    /// and in batches.
+    /// for durability, and the end of the session implies it. It is therefore sent in the
+    /// background and in batches.
     pub(crate) fn seal_later(self: &Arc<Self>, session: &Arc<Session>, ino: InodeId) {
         // Without a runtime the process is exiting, and the session ends with it.
         if Handle::try_current().is_err() || !session.queue_seal(ino) {
@@ -918,7 +952,8 @@ impl MetaClient {
         if let Some(value) = self.cache.xattr(ino, name) {
             return value.ok_or_else(|| Error::rejected(ErrorCode::NoAttribute, operation));
         }
-        // The lease on the attributes covers the result, if they are the same before and after the request.
+        // The result is cached under the lease on the inode's attributes, but only if those
+        // attributes are the same before and after the request.
         let attr = self.cache.permissions(ino);
         self.drain_log_of(ino).await?;
         let request = || v1::GetXattrRequest {
@@ -991,7 +1026,8 @@ impl MetaClient {
     }
 }
 
-/// Like [`may_block`], but rules out the removals that are known to concern another directory.
+/// Like [`may_block`], but uses the cache to rule out the removal of an entry that is not the
+/// directory of the reservation.
 fn blocks(
     table: &mut LeaseCache,
     now: Duration,
@@ -1013,14 +1049,15 @@ fn may_block(reservation: &NameReservation, footprint: &Footprint) -> bool {
     any_name_conflicts(reservation, footprint, |_| true)
 }
 
-/// Returns whether a mutation needs the reserved name to be free, or removes or replaces an entry that
-/// `may_be_parent` takes for the directory of the reservation.
+/// Returns whether a mutation conflicts with `reservation`: it needs the reserved name to be free,
+/// or it removes or replaces an entry that may be the directory of that name. `may_be_parent`
+/// decides whether an entry may be that directory.
 fn any_name_conflicts(
     reservation: &NameReservation,
     footprint: &Footprint,
     mut may_be_parent: impl FnMut(&NameUse) -> bool,
 ) -> bool {
-    // The leader rejects neither a commit nor a batch as a whole.
+    // A reservation never makes the leader reject a whole commit or batch.
     footprint.atomicity() == Atomicity::Whole
         && footprint.names().iter().any(|name| {
             let is_reserved =

@@ -32,11 +32,14 @@ use super::{framed_pool::FramedPools, upload_window::UploadWindow};
 /// How long a node is avoided after a failure: about as long as the cluster takes to mark it
 /// suspect.
 const AVOID_TIME: Duration = Duration::from_secs(10);
-/// How long a node gets no uploads after it has refused one for lack of space. It is short,
-/// because the leader skips the node anyway once a heartbeat shows that it is full. Until then, trying too
-/// early costs another refusal, whereas trying too late sends chunks to another storage class.
+/// How long a node gets no uploads after it has refused one for lack of space. It is short, because
+/// the leader skips the node anyway once a heartbeat shows that it is full. Until then, a time that
+/// is too short only costs another refusal, whereas one that is too long sends chunks to another
+/// storage class.
 const FULL_TIME: Duration = Duration::from_secs(1);
-/// Wait time after which a node that loses a hedged read counts as failed rather than slow.
+/// A read is *hedged* by sending it to a second replica when the first is slow. If the second
+/// replica wins after the first node has been silent for this long, that node counts as failed
+/// rather than slow.
 pub(crate) const HUNG_AFTER: Duration = Duration::from_millis(500);
 /// HTTP/2 connections per node. Each connection is served by one thread, so a second one lets large
 /// transfers overlap.
@@ -44,10 +47,11 @@ const CONNECTIONS_PER_NODE: usize = 2;
 /// Duration above which a chunk upload is slow, which indicates a slow link or overloaded storage
 /// nodes.
 pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// Maximum concurrent uploads of large chunks or full batches while uploads are slow. Each incomplete
-/// upload holds memory on the storage nodes.
+/// Maximum concurrent uploads of large chunks or full batches while uploads are slow. Each
+/// incomplete upload holds memory on the storage nodes.
 const SLOW_UPLOADS_MAX: usize = 4;
-/// Permits of such an upload. A shorter chunk takes one for each byte, so that a batch can fill up.
+/// Number of permits that the upload of a large chunk or a full batch takes. A shorter chunk takes
+/// one permit for each byte, so that enough small chunks can run at once to fill a batch.
 const UPLOAD_PERMITS_MAX: usize = FRAMED_DATA_BYTES_MAX;
 /// Base-2 logarithm of the moving average's divisor: the newest sample has a weight of 1/8.
 const EWMA_SHIFT: u32 = 3;
@@ -61,11 +65,12 @@ const LOCAL_ADVANTAGE: u64 = 4;
 /// Minimum latency assumed for remote nodes, including unsampled ones, when a local host is
 /// configured.
 const REMOTE_LATENCY_MIN: Duration = Duration::from_millis(5);
-/// Minimum time per request assumed for a node of the class `hdd`, including an unsampled one. A healthy
-/// disk stays below it, and its samples only show what was cached or committed at that moment. Healthy
-/// disks are therefore ranked by their requests in flight.
+/// Minimum time per request assumed for a node of the class `hdd`, including an unsampled one. The
+/// measured latency of a healthy disk stays below this value, and depends mostly on what happened
+/// to be cached or syncing at that moment. Healthy disks are therefore ranked by their requests in
+/// flight.
 const HDD_REQUEST_TIME_MIN: Duration = Duration::from_millis(125);
-/// Factor for the score of such a node, which keeps reads on flash even if that is busy.
+/// Factor for the score of an `hdd` node, which keeps reads on flash nodes even if those are busy.
 const HDD_PENALTY: u64 = 8;
 /// Interval at which unused connections are closed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -126,7 +131,7 @@ pub(crate) struct InflightGuard {
 pub(crate) struct ReadScore {
     unhealthy: bool,
     load_us: u64,
-    /// `load_us` if the node has the preferred replica.
+    /// The lower value that replaces `load_us` if the node has the preferred replica of the chunk.
     preferred_load_us: u64,
 }
 
@@ -136,10 +141,12 @@ impl ReadScore {
         self.unhealthy
     }
 
-    /// Returns the score of the replica that all clients prefer for a chunk. The chunk is then open
-    /// and cached on one node rather than on each, until that node is twice as loaded as another.
-    /// A hard disk is ahead by one request at most, because each further one adds a whole transfer to
-    /// the wait while another disk may run out of work.
+    /// Returns the score for a node that has the preferred replica of a chunk, which all clients
+    /// derive from the chunk id. The chunk is then open and cached on one node rather than on each,
+    /// until that node is twice as loaded as another.
+    ///
+    /// The advantage of a hard disk is at most one request in flight, because each further request
+    /// adds a whole transfer to the wait while another disk may run out of work.
     pub(crate) fn preferred(self) -> Self {
         Self {
             load_us: self.preferred_load_us,
@@ -204,8 +211,8 @@ impl StoragePool {
         })?
     }
 
-    /// Sends a request with its `data` to `node` on a framed connection, with a timeout like that of
-    /// [`Self::call_with_timeout`].
+    /// Sends a request with its `data` to `node` on a framed connection, with a timeout like that
+    /// of [`Self::call_with_timeout`].
     ///
     /// # Errors
     /// The call timed out, or see [`FramedPoolSlot::call`](transport::FramedPoolSlot::call).
@@ -252,18 +259,20 @@ impl StoragePool {
             .store(time >= SLOW_AFTER, Ordering::Relaxed);
     }
 
-    /// Records that a node has refused an upload or keeps it waiting for long. Uploads then count as
-    /// slow, without waiting for one of them to finish.
+    /// Records that a node has refused an upload or keeps it waiting for long. Uploads then count
+    /// as slow, even before a slow upload has finished.
     pub(crate) fn record_overload(&self) {
         self.uploads_are_slow.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the most that one attempt of an upload may take, if its caller waits for `deadline`.
+    /// Returns the maximum duration of one attempt of an upload, if its caller waits for at most
+    /// `deadline`.
     ///
-    /// While uploads are fast, an attempt that has taken half of the deadline has met a silent node, and the
-    /// other half is needed for the next one. The connection does not always reveal such a node, because
-    /// other requests that are sent to it count as traffic. After a failure an attempt gets the whole
-    /// deadline, or a cluster that has become slow could never finish one.
+    /// While uploads are fast, an attempt that has taken half of the deadline has probably met an
+    /// unresponsive node, and the other half is needed for a second attempt. The connection's idle
+    /// timeout does not always reveal such a node, because other requests that are sent to it count
+    /// as traffic. After a failure, an attempt gets the whole deadline, or a cluster that has
+    /// become slow could never finish an upload.
     pub(crate) fn upload_attempt_limit(&self, deadline: Duration) -> Duration {
         if self.uploads_are_slow.load(Ordering::Relaxed) || !self.recently_failed().is_empty() {
             deadline
@@ -279,8 +288,8 @@ impl StoragePool {
             return None;
         }
         let permits = bytes.min(UPLOAD_PERMITS_MAX) as u32;
-        // Unlike waiting, this uses none of the task's cooperative budget, whose exhaustion would
-        // split the concurrent uploads of a task into several batches.
+        // Try without awaiting first. Awaiting uses up Tokio's cooperative budget, and the forced
+        // yield would split the concurrent uploads of a task into several batches.
         match self.slow_upload_permits.try_acquire_many(permits) {
             Ok(permit) => Some(permit),
             Err(_) => self.slow_upload_permits.acquire_many(permits).await.ok(),
@@ -331,8 +340,8 @@ impl StoragePool {
             .collect()
     }
 
-    /// Records that a node has not stored a replica. A full node is healthy. If it counted as failed, new
-    /// chunks would go to other storage classes long after it has room again.
+    /// Records that a node has not stored a replica. A full node is not marked as failed. If it
+    /// were, new chunks would go to other storage classes long after it has room again.
     pub(crate) fn record_upload_error(&self, id: NodeId, error: &RpcError) {
         if error.code != ErrorCode::NoSpace {
             self.record_failure(id);
@@ -569,8 +578,9 @@ impl InflightGuard {
         let mut latency = Latency::now(elapsed);
         let mut inner = self.node.lock();
         if inner.is_hdd {
-            // A hard disk serves requests in turn, and the score already counts those in flight. If the
-            // wait counted too, a disk would still be avoided after its queue has emptied.
+            // A hard disk serves one request at a time, so remove the time spent behind other
+            // requests. The score already counts the requests in flight. If the latency included
+            // that wait too, a disk would still be avoided after its queue has emptied.
             latency.us /= self.queue_position;
         }
         // Replace a decayed average rather than blending the new sample into it.

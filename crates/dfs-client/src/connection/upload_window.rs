@@ -1,8 +1,9 @@
 //! Decides which uploads to a storage node are sent at once, and which first wait in its queue.
 //!
-//! Asking for a turn costs a round trip, but a busy node refuses data that it has not asked for, which
-//! must then be sent again. The window is the number of concurrent uploads that do not ask. It closes
-//! when the node is busy, and otherwise grows with its use, like the slow start of TCP.
+//! Entering the queue (`QueueUpload`) costs a round trip. But a busy node refuses data that arrives
+//! without having queued, and that data must then be sent again. The *window* is the number of
+//! concurrent uploads that skip the queue. It closes when the node is busy, and otherwise grows
+//! with its use, like the slow start of TCP.
 
 use parking_lot::Mutex;
 
@@ -48,8 +49,8 @@ impl UploadWindow {
         self.state.lock().size = 0;
     }
 
-    /// Records that the node is of a release without a queue. No upload asks again until the window is
-    /// closed, by which time the node may have been upgraded.
+    /// Records that the node runs a release without an upload queue. No upload tries to queue again
+    /// until the window is closed, by which time the node may have been upgraded.
     pub(crate) fn open_fully(&self) {
         self.state.lock().size = usize::MAX;
     }
@@ -76,8 +77,9 @@ impl WindowSlot<'_> {
         self.in_flight > self.size
     }
 
-    /// Records that the node has stored the upload and is not busy. A window that is mostly unused
-    /// stays as it is, or a long series of single uploads would let a later burst through.
+    /// Grows the window, because the node has stored the upload and is not busy. A window that is
+    /// mostly unused does not grow. Otherwise a long series of single uploads would open it so far
+    /// that a later burst could skip the queue.
     pub(crate) fn grow_window(self) {
         let mut state = self.window.state.lock();
         if state.size < 2 * self.in_flight {
@@ -96,7 +98,8 @@ impl Drop for WindowSlot<'_> {
 mod tests {
     use super::*;
 
-    /// Stores `count` concurrent uploads on an idle node, and returns how many of them did not queue.
+    /// Stores `count` concurrent uploads on an idle node, and returns how many of them did not
+    /// queue.
     fn upload(window: &UploadWindow, count: usize) -> usize {
         let slots: Vec<_> = (0..count).map(|_| window.begin()).collect();
         let direct = slots.iter().filter(|slot| !slot.must_queue()).count();

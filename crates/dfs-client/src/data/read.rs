@@ -1,9 +1,14 @@
 //! The read path, which returns only verified data.
 //!
-//! A file resolves a range to `span`s of immutable chunks, so fetched data can never be outdated.
-//! From the top: `read_ahead` reads spans and fetches ahead of them, as far as `window` says;
-//! `ranges` fetches the chunk ranges of a set of spans; `blocks` caches small ranges; `fetch` reads
-//! and verifies one range from a replica; and `locations` knows where the replicas are.
+//! An open file resolves a byte range to *spans*: pieces that each lie in one chunk, in memory, or
+//! in a hole. Chunks are immutable, so fetched data can never be outdated. The layers are, from the
+//! top:
+//!
+//! - `read_ahead` reads spans and fetches ahead of them, as far as `window` says.
+//! - `ranges` fetches the chunk ranges of a set of spans.
+//! - `blocks` caches small ranges.
+//! - `fetch` reads and verifies one range from a replica.
+//! - `locations` knows where the replicas are.
 
 mod blocks;
 mod buffer_chain;

@@ -1,5 +1,5 @@
-//! The requests of the write path: `space` admits a write, `placement` selects the nodes of a chunk,
-//! `upload` stores it, and `commit` sends commits.
+//! The requests of the write path: `space` sets aside quota and cluster space for a write,
+//! `placement` selects the nodes of a chunk, `upload` stores it, and `commit` sends commits.
 
 mod commit;
 mod placement;

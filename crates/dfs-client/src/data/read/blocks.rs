@@ -23,7 +23,7 @@ use crate::{
 const CACHED_RANGE_BLOCKS_MAX: usize = 16;
 /// Maximum number of concurrent disk cache reads of one prefetch.
 const PREFETCH_DISK_READS_MAX: usize = 32;
-/// Maximum number of ranges that [`ChunkReader::read_all`] reads one by one at a time.
+/// Maximum number of concurrent single-range reads of [`ChunkReader::read_all`].
 const READS_MAX: usize = 16;
 
 /// LRU cache of blocks, shared by all files.
@@ -102,7 +102,8 @@ impl ChunkReader {
         self.disk_cache.as_ref()
     }
 
-    /// Returns `len` verified bytes of a chunk from offset `at`. The range must lie within the chunk.
+    /// Returns `len` verified bytes of a chunk from offset `at`. The range must lie within the
+    /// chunk.
     ///
     /// # Errors
     /// No replica returned valid data before the deadline.
@@ -159,7 +160,8 @@ impl ChunkReader {
         Ok(out)
     }
 
-    /// Returns whole blocks. Those that the disk cache lacks are fetched in one request, and added to it.
+    /// Returns a range of whole blocks. The blocks that the disk cache lacks are fetched in one
+    /// request, and added to the cache.
     async fn fetch_through_disk_cache(
         &self,
         chunk: &ChunkRef,
@@ -198,8 +200,8 @@ impl ChunkReader {
         cached
     }
 
-    /// Loads the data of small files into the block cache. Best effort: a later read fetches whatever
-    /// is missing.
+    /// Loads the data of small files into the block cache. Best effort: a later read fetches
+    /// whatever is missing.
     pub(crate) async fn prefetch(&self, files: &[FileLayout]) {
         let ranges = small_file_ranges(files);
         let loads: Vec<_> = ranges

@@ -8,9 +8,13 @@
 //!   none left ──► refresh locations ──► try new replicas now, unreachable ones until the deadline
 //! ```
 //!
-//! The stripe of an erasure-coded chunk acts as one more replica, which a storage node decodes. It
-//! ranks after the healthy replicas and before the others. A layout does not say whether a chunk is
-//! encoded, because that changes while the file is open: the reader asks when it needs to know.
+//! To *hedge* is to send the same request to a second source while the first is still pending.
+//!
+//! An erasure-coded chunk is a member of a *stripe*, and a storage node, called a *decoder*, can
+//! reconstruct it from the other members. The stripe acts as one more replica, which ranks after
+//! the healthy replicas and before the unhealthy ones. A file's layout does not say whether a chunk
+//! is encoded, because that can change while the file is open. The reader asks the leader when it
+//! needs to know.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -50,12 +54,12 @@ use crate::{
 /// Maximum delay between rounds over all replicas, short enough to notice a recovered node quickly.
 const ROUND_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Time after which a second node is asked to decode a range. A decoder needs a part of it to pass
-/// over a member that hangs.
+/// Time after which a second node is asked to decode a range. It leaves the first decoder time to
+/// give up on a member of the stripe whose node hangs, and to use another member.
 const DECODER_HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// A range of a chunk. One that is fetched starts at a block boundary, and ends at one or at the end
-/// of the chunk.
+/// A range of a chunk. A range that is fetched must start at a block boundary, and end at a block
+/// boundary or at the end of the chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkRange {
     pub(crate) chunk: Arc<ChunkRef>,
@@ -78,7 +82,8 @@ pub(crate) struct ChunkFetcher {
     locator: Arc<ChunkLocator>,
     hash_pool: HashPool,
     hedge_policy: HedgePolicy,
-    /// `None` if short-circuit reads are disabled.
+    /// The reader for replicas on this host, which bypasses the network. `None` if such
+    /// short-circuit reads are disabled.
     short_circuit: Option<Arc<ShortCircuitReader>>,
     counters: Arc<ReadCounters>,
 }
@@ -111,9 +116,9 @@ impl ChunkFetcher {
         }
     }
 
-    /// Fetches `len` bytes of `chunk` from `offset`. The range must be block-aligned or end at the end
-    /// of the chunk. A whole chunk is verified by SHA-256 if the CPU has SHA instructions; anything
-    /// else by block CRCs.
+    /// Fetches `len` bytes of `chunk` from `offset`. The range must be block-aligned or end at the
+    /// end of the chunk. A whole chunk is verified by SHA-256 if the CPU has SHA instructions;
+    /// anything else by block CRCs.
     ///
     /// # Errors
     /// [`Error::ChunkLost`] if the chunk was deleted or every replica is corrupt or missing,
@@ -147,8 +152,8 @@ impl ChunkFetcher {
             pending: Vec::new(),
             tried: AttemptLog::default(),
         };
-        // If all nodes failed recently, they may have been drained and shut down. Timing out on each
-        // would cost seconds per chunk, so refresh the locations first.
+        // If all nodes failed recently, they may have been drained and shut down. Timing out on
+        // each would cost seconds per chunk, so refresh the locations first.
         let all_failed = fetch.replicas.iter().all(|id| {
             self.storage
                 .get(*id)
@@ -193,8 +198,10 @@ impl ChunkFetcher {
                     .any(|node| !fetch.bad_nodes.contains(node));
             if refreshed && !has_candidates {
                 if may_be_stale {
-                    // The file may have been overwritten, or the chunk moved, without the follower's
-                    // knowledge. The caller's reload of the layout depends on this too.
+                    // The locations came from a follower, which may not know yet that the file was
+                    // overwritten or the chunk moved. Catch up and try again. If the chunk is
+                    // really gone, the caller reloads the layout, and that read must be current
+                    // too.
                     self.meta.catch_up_with_leader().await?;
                     may_be_stale = false;
                     continue;
@@ -221,8 +228,8 @@ impl ChunkFetcher {
         }
     }
 
-    /// Fetches many small ranges in few requests, without retries. Returns the verified data of each
-    /// range, or `None` if its replica failed.
+    /// Fetches many small ranges in few requests, without retries. Returns the verified data of
+    /// each range, or `None` if its replica failed.
     pub(crate) async fn fetch_many(&self, ranges: &[ChunkRange]) -> Vec<Option<BufferChain>> {
         let mut fetched: Vec<_> = ranges.iter().map(|_| None).collect();
         let Ok(cluster_id) = self.meta.cluster_id().await else {
@@ -268,8 +275,8 @@ impl ChunkFetcher {
         batches
     }
 
-    /// Returns the valid ranges of a batch with their positions. A read of one of the others finds the
-    /// same failure, and then reports it and tries the other replicas.
+    /// Returns the valid ranges of a batch with their positions. Failed ranges are only left out: a
+    /// later read of such a range meets the same failure, reports it and tries the other replicas.
     async fn read_batch(
         &self,
         cluster_id: ClusterId,
@@ -284,7 +291,8 @@ impl ChunkFetcher {
         // The latency of a batch says little about the node, so it is not recorded.
         let _in_flight = node.start_request();
         self.counters.storage_requests.add(1);
-        // Reads may be waiting for the batch, and would have been hedged after this time.
+        // The timeout is `HEDGE_MAX`, because reads may be waiting for the batch, and on their own
+        // they would have tried another replica after this time.
         let response =
             chunk::read_blocks(&self.storage, node, cluster_id, wire.collect(), HEDGE_MAX);
         let outcomes = match response.await {
@@ -391,7 +399,7 @@ impl ChunkFetcher {
         }
     }
 
-    /// Returns the known ones among the `nodes` that can serve a chunk, best first.
+    /// Returns those of `nodes` whose address is known, with the best source for `chunk` first.
     fn rank(&self, chunk: ChunkId, nodes: &[NodeId]) -> VecDeque<Arc<StorageNode>> {
         let preferred = preferred_replica(chunk, nodes);
         let mut nodes: Vec<_> = nodes
@@ -419,7 +427,8 @@ impl ChunkFetcher {
             let wire = vec![chunk::range_to_wire(chunk, range)];
             match chunk::read_blocks(&self.storage, node, cluster_id, wire, timeout).await {
                 Ok(mut outcomes) => return outcomes.pop().expect("one for each range"),
-                // Memory or connections are scarce, and a stream needs less of both.
+                // The node is short of memory or connections. Fall back to `GetChunk`, whose stream
+                // needs less of both.
                 Err(error) if error.code == ErrorCode::Overloaded => {}
                 Err(error) => return Err(error),
             }
@@ -553,8 +562,10 @@ impl ChunkFetch<'_> {
                 }
                 () = tokio::time::sleep(hedge_delay), if !queue.is_empty() => {
                     let is_busy = self.fetcher.storage.traffic.was_busy(traffic_bytes_before, checked_at.elapsed());
-                    // Unlike a replica, a stripe cannot take over the reads of a hung node just by
-                    // being faster. The hedge that wins makes the node count as failed.
+                    // A replica that wins hedges is ranked first for later reads, but the stripe
+                    // always ranks after the healthy replicas. It takes over from a hung node only
+                    // once that node is marked as failed, which a winning hedge does. So if the
+                    // stripe is next and the pending nodes seem hung, hedge even without credit.
                     let is_hung = matches!(queue.front(), Some(ReadSource::Stripe))
                         && self.pending.iter_mut().all(|read| read.idle_time() >= HUNG_AFTER);
                     let is_due = is_hung
@@ -567,8 +578,9 @@ impl ChunkFetch<'_> {
         }
     }
 
-    /// Takes the next source after a failure. If that is a stripe whose existence is unknown, the
-    /// round ends instead, because the locations are refreshed next.
+    /// Takes the next source after a failure. If that source is the stripe, and the chunk is not
+    /// known to have one, returns `None`. The round then ends, and the caller refreshes the
+    /// locations, which tells whether there is a stripe.
     fn next_known(&self, queue: &mut VecDeque<ReadSource>) -> Option<ReadSource> {
         let is_unknown = matches!(queue.front()?, ReadSource::Stripe) && self.decoders.is_empty();
         (!is_unknown).then(|| queue.pop_front())?
@@ -731,8 +743,9 @@ fn preferred_replica(id: ChunkId, replicas: &[NodeId]) -> Option<NodeId> {
     Some(replicas[position])
 }
 
-/// Returns whether a request for a chunk that failed with `code` needs a new capability. The
-/// capabilities of a former credential are denied, after `dfsctl join` has replaced it.
+/// Returns whether a request for a chunk that failed with `code` needs a new capability. That
+/// includes `PermissionDenied`, because capabilities are bound to a credential, and `dfsctl join`
+/// may have replaced the credential.
 fn rejects_capability(code: ErrorCode) -> bool {
     matches!(
         code,

@@ -82,7 +82,8 @@ impl HedgePolicy {
     }
 
     /// Returns the hedge delay while other chunks are arriving. It is longer, because on a slow
-    /// link a hedge would only compete with them. `None` until this size class has a sample.
+    /// link a hedge would only compete with those chunks. `None` until this size class has a
+    /// sample.
     pub(crate) fn delay_while_receiving(&self, bytes: usize) -> Option<Duration> {
         let expected = if bytes < SMALL_BYTES {
             self.small.lock().p95

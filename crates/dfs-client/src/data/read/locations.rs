@@ -1,7 +1,7 @@
-//! Finds out where chunks are, and reports replicas that are not what the metadata says.
+//! Finds out where chunks are, and reports corrupt or missing replicas to the leader.
 //!
-//! A layout lists the replicas at the time it was fetched. Drain and rebalance may move them
-//! while the file stays open.
+//! A file's layout lists the replicas as of the time when it was fetched. A drain or a rebalance
+//! may move them while the file stays open.
 
 use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc, time::Duration};
 
@@ -28,7 +28,8 @@ use crate::{
     types::required_attr,
 };
 
-/// Cache capacity in chunks. Covers 64 GiB of 4 MiB chunks in 2 MB of memory.
+/// Capacity of the cache of moved chunks, in chunks. Covers 64 GiB of 4 MiB chunks in 2 MB of
+/// memory.
 const MOVED_MAX: NonZeroUsize = NonZeroUsize::new(16 << 10).expect("not zero");
 /// Number of bad replicas whose last report is remembered.
 const REPORTED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
@@ -37,8 +38,9 @@ const REPORTED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long the decoders of a chunk are used before the leader is asked again. The chunk may have
-/// been rebuilt by then, or its node may be back.
+/// How long the decoders of an erasure-coded chunk (the nodes that can reconstruct it) are used
+/// before the leader is asked again. The chunk may have been rebuilt by then, or its node may be
+/// back.
 const DECODERS_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Where a chunk can be read.
@@ -81,7 +83,7 @@ impl LocationCache {
 /// The response to a layout request.
 pub(crate) struct LayoutPage {
     pub(crate) attr: Attr,
-    /// `None` if the file has the data version that the request excluded.
+    /// `None` if the file still has the data version `unless_data_version` of the request.
     pub(crate) layout: Option<Layout>,
     pub(crate) nodes: Vec<NodeAddress>,
 }
@@ -157,7 +159,8 @@ impl ChunkLocator {
     }
 
     /// Fetches the first `limit` extents of a file that is being opened. In a directory whose files
-    /// are opened one after another, the request also fetches the layouts of others.
+    /// are opened one after another, the request also fetches the layouts of other files in that
+    /// directory.
     pub(crate) async fn first_page(&self, ino: InodeId, limit: u32) -> Result<FileLayout, Error> {
         let cache = self.meta.cache();
         self.meta.drain_log_of(ino).await?;

@@ -28,8 +28,8 @@ pub(super) struct FetchedRanges {
 }
 
 impl FetchedRanges {
-    /// Fetches the spans that are stored in chunks. The caller has already acquired `reserved_bytes`
-    /// of the memory budget.
+    /// Fetches the spans that are stored in chunks. The caller has already acquired
+    /// `reserved_bytes` of the memory budget.
     pub(super) async fn fetch(
         reader: &ChunkReader,
         budget: &Arc<ClientMemory>,

@@ -1,7 +1,8 @@
 //! The read-ahead of one reader: batches of the file that are fetched by background tasks.
 //!
-//! Batches are scheduled by file offset and do not overlap. Their data is looked up by chunk, so a
-//! batch needs no invalidation when the file changes: it merely stops being useful.
+//! The *window* is the range ahead of the reader that is to be fetched (see `window`). Batches are
+//! scheduled by file offset and do not overlap. Their data is looked up by chunk id, and chunks are
+//! immutable, so a batch needs no invalidation when the file changes: it merely stops being useful.
 
 use std::{
     collections::BTreeMap,
@@ -37,8 +38,8 @@ use crate::{
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Number of concurrent read-ahead batches that a reader may have however small its window is.
 const CONCURRENT_BATCHES_MIN: u64 = 8;
-/// Minimum size of a reader's first fetch: enough for `head` and `file`, and small enough to be
-/// fast.
+/// Minimum size of a reader's first fetch: enough for the commands `head` and `file`, and small
+/// enough to be fast.
 const FIRST_FETCH_BYTES: u64 = 256 << 10;
 /// Idle time after which a reader frees its batches.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,7 +135,8 @@ impl ReadAheadPool {
         }
     }
 
-    /// Starts the fetch of `range` of `file`, after acquiring a permit from `queue` if one is given.
+    /// Starts the fetch of `range` of `file`, after acquiring a permit from `queue` if one is
+    /// given.
     fn start_batch(
         self: &Arc<Self>,
         file: &impl SpanSource,
@@ -185,9 +187,10 @@ impl ReadAhead {
     pub(crate) fn new(pool: &Arc<ReadAheadPool>) -> Arc<Self> {
         let options = pool.meta.options();
         let batch_bytes = BATCH_BYTES_MAX.min(pool.meta.settings().chunk_size.into());
-        // A whole window of full batches may be in flight, or a larger window would not make up for a
-        // longer round trip. Small chunks get no more requests than that: a request costs a storage
-        // node a seek and a place in its queue, whatever its size.
+        // A whole window of full batches may be in flight, or a larger window would not make up for
+        // a longer round trip. A cluster with small chunks gets no more concurrent requests than
+        // one with full batches, because a request costs a storage node a seek and a place in its
+        // queue, whatever its size.
         let concurrent_batches =
             (options.read_ahead_max_bytes / BATCH_BYTES_MAX).max(CONCURRENT_BATCHES_MIN);
         let state = ReadAheadState {
@@ -240,13 +243,15 @@ impl ReadAhead {
         for batch in batches {
             match batch.wait().await {
                 Ok(ranges) => fetched.push(ranges),
-                // This read has already waited for a whole deadline.
+                // The batch started no earlier than this read, so the read has already waited for a
+                // whole deadline.
                 Err(error)
                     if error.code() == ErrorCode::Unavailable && !batch.started_before(started) =>
                 {
                     return Err(error);
                 }
-                // The error may concern other bytes of the batch. If not, the fetch below repeats it.
+                // The error may concern bytes of the batch that this read does not need. Otherwise
+                // the fetch below fails with the same error.
                 Err(_) => {}
             }
         }
@@ -301,7 +306,8 @@ impl ReadAhead {
         while at < range.end {
             let batch = match state.batch_at(at) {
                 Some(batch) => Some(batch),
-                // Nothing is shared with other reads, so the caller needs no task.
+                // No later read would use this data, so the caller fetches it directly, without a
+                // background task.
                 None if demand_bytes == 0 && batches.is_empty() => None,
                 None => state.fetch_on_demand(file, at, demand_bytes.max(range.end - at)),
             };
@@ -334,7 +340,7 @@ struct ReadAheadState {
 }
 
 impl ReadAheadState {
-    /// Classifies a read, and drops the batches that no run needs any more.
+    /// Classifies a read, and drops the batches that no sequential run of reads needs any more.
     fn record_read(&mut self, read: Range<u64>) -> AccessPattern {
         self.last_read_at = Instant::now();
         let pattern = self.tracker.observe(read.clone());
@@ -347,8 +353,8 @@ impl ReadAheadState {
         pattern
     }
 
-    /// Returns the size to which a fetch for `read` is extended so that it also serves the following
-    /// reads, or 0 if only `read` is fetched.
+    /// Returns the size to which a fetch for `read` is extended so that it also serves the
+    /// following reads, or 0 if only `read` is fetched.
     fn demand_bytes(
         &self,
         file: &impl SpanSource,
@@ -360,10 +366,12 @@ impl ReadAheadState {
             AccessPattern::First if read.end < FIRST_FETCH_BYTES.min(file.size()) => {
                 FIRST_FETCH_BYTES
             }
-            // Nobody reads this much for a header. The rest of the chunk would cost another seek.
+            // A first read this large is not just for a file header, so fetch the whole chunk now.
+            // Fetching its rest later would cost another seek.
             AccessPattern::First if read.end > FIRST_FETCH_BYTES && has_room => self.batch_bytes,
             AccessPattern::First | AccessPattern::Random => 0,
-            // A small batch may still fit, and saves a reader of small pieces most of its requests.
+            // Memory is scarce, but a small batch may still fit. It saves most of the requests of a
+            // reader that reads small pieces.
             AccessPattern::Sequential if !has_room => self.refill_bytes().min(FIRST_FETCH_BYTES),
             AccessPattern::Sequential => self.refill_bytes(),
         }
@@ -401,8 +409,8 @@ impl ReadAheadState {
         start..file.align_to_extents(start..end)
     }
 
-    /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting. Returns `None`
-    /// if the memory budget has no room for it.
+    /// Starts a batch of at most `length` bytes at `start`, for which a read is waiting. Returns
+    /// `None` if the memory budget has no room for it.
     fn fetch_on_demand(
         &mut self,
         file: &impl SpanSource,

@@ -6,7 +6,7 @@
 //!
 //! Opening a replica costs more than one small network read. The table of open replicas therefore
 //! does not evict, which would thrash under random reads of a large data set: while it is full,
-//! small reads of other chunks use the network. Entries leave by idle time and by age.
+//! small reads of other chunks use the network. Entries are removed only when they are idle or old.
 
 use std::{
     collections::HashMap,
@@ -47,7 +47,8 @@ use crate::connection::{
     storage_pool::{StorageNode, StoragePool},
 };
 
-/// Maximum number of table entries, if a quarter of the descriptor limit is not lower.
+/// Maximum number of table entries. The table is also limited to a quarter of the process's
+/// descriptor limit.
 const ENTRIES_MAX: u64 = 4096;
 /// Maximum size of the checksums in the table, in bytes: enough for 16 GiB of chunks.
 const CHECKSUM_BYTES_MAX: usize = 16 << 20;
@@ -62,8 +63,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for each step that can block: the longest that a network read waits before it hedges.
 const STEP_TIMEOUT: Duration = HEDGE_MAX;
-/// Maximum size of a read from the page cache on the calling thread. Copying it takes about as long
-/// as a thread switch.
+/// Maximum size of a read that is tried on the calling thread, if the data is in the page cache.
+/// Copying that much takes about as long as a thread switch.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Minimum size of a read that is worth opening a replica for, even if it cannot stay open.
 const SINGLE_USE_BYTES_MIN: usize = 256 << 10;
@@ -139,7 +140,8 @@ impl ShortCircuitReader {
                 let replica = opened
                     .inspect_err(|error| self.record_failure(&node, chunk, error))
                     .ok()?;
-                // A reader of whole chunks does not return to them.
+                // Keep the replica open only after a partial read. A reader of a whole chunk rarely
+                // reads it again.
                 if len < chunk.length as usize {
                     self.table.lock().insert_open(chunk, replica.clone());
                 }
@@ -155,8 +157,8 @@ impl ShortCircuitReader {
         Some(BufferChain::new(vec![data.into()]))
     }
 
-    /// Returns the first usable node on this host that has `chunk`. The order is fixed, so that only
-    /// one replica enters the page cache.
+    /// Returns the first usable node on this host that has `chunk`. The order is fixed, so that
+    /// only one replica enters the page cache.
     async fn find_local_node(&self, chunk: &ChunkRef) -> Option<Arc<NodeAccess>> {
         for id in self.locator.replicas_of(chunk) {
             let Some(node) = self.storage.get(id) else {
@@ -234,7 +236,8 @@ impl ShortCircuitReader {
         tracing::debug!(%node, chunk = %chunk.id, %error, "cannot read a local replica; using the network");
         match error {
             ShortCircuitError::Corrupt(reason) => {
-                // The network read may pick another replica and never see the corruption.
+                // Report it here, because the network read may pick another replica and never see
+                // the corruption.
                 let error = RpcError::new(ErrorCode::Corrupt, reason.clone());
                 self.locator.report_later(chunk, node, &error);
                 self.table.lock().insert_failed(chunk);
@@ -244,7 +247,8 @@ impl ShortCircuitReader {
                 ErrorCode::ChunkMissing | ErrorCode::Corrupt | ErrorCode::Io => {
                     self.table.lock().insert_failed(chunk);
                 }
-                // The next read may have a new capability, or find a free ticket.
+                // These errors are transient. The next read may have a new capability, or the node
+                // may have room again to pass a descriptor.
                 ErrorCode::CapabilityExpired
                 | ErrorCode::PermissionDenied
                 | ErrorCode::Overloaded => {}

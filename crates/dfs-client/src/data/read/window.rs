@@ -4,14 +4,16 @@
 //! regions of a file through it. A read that closes the gap between two runs merges them, so the
 //! order in which concurrent reads arrive does not matter.
 //!
-//! A run that starts at offset 0 will probably cover the whole file, and reads ahead by a multiple
-//! of its length, and soon by a whole chunk: each piece of one costs a hard disk a seek. Any other
-//! run may end at any time, like a column chunk of a Parquet file, and reads ahead by a fraction of
-//! its length. That fraction bounds the bytes that are fetched in vain, whatever the size and the
-//! spacing of the runs. Short runs get no read-ahead.
+//! A run that starts at offset 0 will probably cover the whole file, so it reads ahead by a
+//! multiple of its length. It soon reads ahead by a whole chunk, because each separately fetched
+//! piece of a chunk costs a hard disk a seek. Any other run may end at any time, like a column
+//! chunk of a Parquet file, and reads ahead by a fraction of its length. That fraction bounds the
+//! bytes that are fetched in vain, whatever the size and the spacing of the runs. Short runs get no
+//! read-ahead.
 //!
-//! Within these bounds, the window doubles when a read has to wait and halves when memory is
-//! denied. Unlike deriving it from the application's read rate, this needs no clock.
+//! The *window* is the range that is prefetched ahead of a run. Within these bounds, it doubles
+//! when a read has to wait and halves when memory is denied. Unlike deriving it from the
+//! application's read rate, this needs no clock.
 //!
 //! Each step of this ramp costs a round trip. A large maximum is configured where round trips are
 //! long, so the steps grow with the maximum and their number does not. Otherwise a file of a
@@ -26,21 +28,22 @@ use dfs_types::checksum::BLOCK_BYTES;
 const KEEP_BEHIND_BYTES: u64 = 2 << 20;
 /// Largest gap that is cheaper to transfer than to skip with another request.
 pub(super) const GAP_BYTES_MAX: u64 = 32 << 10;
-/// Maximum number of runs per reader. Single reads displace at most half of them.
+/// Maximum number of runs per reader. Isolated reads can push longer runs out of at most half of
+/// these slots.
 const RUNS_MAX: usize = 16;
 /// Number of unrelated reads after which a run expires. The kernel sends each process's reads in
 /// bursts, so long pauses are normal.
 const EXPIRE_AFTER_READS: u64 = 512;
 /// Bytes of read-ahead per byte read, for a run that starts at offset 0.
 const FROM_START_MULTIPLIER: u64 = 4;
-/// Length at which such a run gets a read-ahead of at least [`WHOLE_CHUNK_BYTES`].
+/// Length at which a run from offset 0 gets a read-ahead of at least [`WHOLE_CHUNK_BYTES`].
 const WHOLE_CHUNK_AFTER_BYTES: u64 = 256 << 10;
 const WHOLE_CHUNK_BYTES: u64 = 4 << 20;
-/// Length at which such a run may have the largest window, however large that is.
+/// Length at which a run from offset 0 may have the largest window, however large that is.
 const MAX_WINDOW_AFTER_BYTES: u64 = 8 << 20;
 /// Ratio of the largest window to the limit with which a run starts.
 const INITIAL_WINDOW_DIVISOR: u64 = 4;
-/// Bytes read per byte of read-ahead, for any other run.
+/// Bytes read per byte of read-ahead, for a run that does not start at offset 0.
 const ELSEWHERE_DIVISOR: u64 = 4;
 
 /// How a read relates to the preceding reads.
@@ -63,7 +66,8 @@ struct ReadRun {
     read_count: u64,
     /// Sequence number of the run's last read among all reads of the reader.
     last_read_seq: u64,
-    /// Limit of the window that follows stalls and memory pressure, in bytes.
+    /// Limit of the window, in bytes. It grows when a read has to wait, and shrinks when memory is
+    /// denied.
     window_limit: u64,
 }
 
@@ -150,7 +154,8 @@ impl AccessTracker {
                 .min_window
                 .max(self.max_window / INITIAL_WINDOW_DIVISOR);
         }
-        // A window is fetched in halves, which save no requests unless they hold a whole read.
+        // A window is fetched one half at a time. Read-ahead saves no requests unless such a half
+        // holds at least one whole read.
         let pattern = if run.read_count > 1 && run.allowance(self.max_window) / 2 >= length {
             AccessPattern::Sequential
         } else if self.read_count == 1 && read.start == 0 {

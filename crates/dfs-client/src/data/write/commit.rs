@@ -4,11 +4,13 @@
 //! in several parts, at their final offsets, and the commit itself only copies from that inode. If
 //! the client dies in between, the staging inode is garbage-collected.
 //!
-//! A request of any size can exceed the work budget of the state machine, which depends on the
-//! extents that it touches. A batch is then halved, and a single commit is applied in steps to a
-//! staging inode, whose content the file then takes over atomically.
+//! The state machine also has a *work budget*, which limits the metadata records that one request
+//! may access. Even a small request can exceed it, if it touches many existing extents. A batch is
+//! then halved, and a single commit is applied in steps to a staging inode, whose content the file
+//! then takes over atomically.
 //!
-//! The steps of a commit can take any time in all, so its owner watches a [`CommitProgress`].
+//! There is no bound on the total time of these steps, so instead of a fixed deadline, the caller
+//! watches a [`CommitProgress`].
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -34,8 +36,9 @@ use crate::{
 
 /// Maximum weight of a request; see [`weight`]. About 1 MB, and a few milliseconds to apply.
 const REQUEST_WEIGHT_MAX: usize = 8192;
-/// Number of edits beyond which a commit is known to exceed the work budget. The leader would find that
-/// out too, but only after a second of work in which it serves nobody and the commit does not advance.
+/// Number of edits beyond which a commit is known to exceed the work budget. The leader would find
+/// that out too, but only after a second of work in which it serves nobody and the commit does not
+/// advance.
 const EDITS_PER_COMMAND_MAX: usize = 100_000;
 /// Weight of a file without its chunks and edits. A request thus has at most 1,024 files.
 const FILE_WEIGHT: usize = 8;
@@ -52,13 +55,15 @@ pub(crate) struct Committed {
     pub(crate) parent: Option<Attr>,
 }
 
-/// How far commits have got that take several requests.
+/// The progress of commits that take several requests.
 #[derive(Default)]
 pub(crate) struct CommitProgress {
     last_step: Mutex<Option<Instant>>,
-    /// A chunk that is committed to a staging inode is no longer protected by the pin of its upload, and
-    /// is deleted with that inode. If the commit fails or is given up, its owner still needs the chunk to
-    /// save the data. So the staging inodes stay pinned until the owner drops this.
+    /// The pins that keep the staging inodes from being garbage-collected. Once a chunk is
+    /// committed to a staging inode, the pin of its upload no longer protects it, and it is deleted
+    /// with that inode. If the commit fails or is given up, the caller still needs the chunk to
+    /// save the data. So the staging inodes stay pinned until the caller drops the
+    /// `CommitProgress`.
     staging_pins: Mutex<Vec<PinGuard>>,
 }
 
@@ -96,7 +101,9 @@ pub(crate) async fn send_commits(
             batch.clear();
             batch_weight = 0;
         }
-        // With earlier content in the staging inode, the new chunks would need quota for all of it.
+        // Go straight to steps only if the file starts empty. Otherwise its earlier content would
+        // be copied to the staging inode, and the commit would need quota for all of that content
+        // too.
         let starts_empty = commit.replace || commit.create.is_some();
         if starts_empty && commit.edits.len() > EDITS_PER_COMMAND_MAX {
             results.push(Box::pin(sender.send_in_steps(&commit)).await);
@@ -175,8 +182,9 @@ impl CommitSender<'_> {
         while let Some(batch) = remaining.pop() {
             match (self.request(batch).await, batch) {
                 (Ok(committed), _) => results.extend(committed),
-                // The leader refuses the whole request if one file needs quota that is granted for
-                // other changes. The other files may belong to other users, in other quotas.
+                // The leader refuses the whole request if one file needs quota that it has promised
+                // for other changes. Split the request, because the other files may belong to other
+                // users, in other quotas.
                 (Err(error), [_, _, ..])
                     if error.code() == ErrorCode::QuotaExceeded && !error.is_ambiguous() =>
                 {
@@ -242,7 +250,8 @@ impl CommitSender<'_> {
         }
         self.send_edits(staging, commit).await?;
         self.send_step(FileCommit {
-            // Another mount that shares the name of a new file may have created it meanwhile.
+            // Two mounts can create the same new file concurrently, so the other mount may have
+            // committed content meanwhile.
             replace: commit.replace || commit.create.is_some(),
             precondition,
             move_from: Some(staging),
@@ -349,7 +358,7 @@ impl CommitSender<'_> {
     }
 
     /// Divides the part of `range` that is within a file into consecutive ranges of at most
-    /// [`STEP_EXTENTS`] extents. Also returns the attributes of the file before that.
+    /// [`STEP_EXTENTS`] extents. Also returns the attributes of the file as of before the division.
     async fn steps_of(
         &self,
         ino: InodeId,
@@ -387,7 +396,8 @@ impl CommitSender<'_> {
 
     async fn send_staged(&self, commit: FileCommit) -> Result<Committed, Error> {
         let staging = self.allocate_staging_inode().await?;
-        // The chunks were stored with the write quorum of the file's subvolume.
+        // Create the staging inode in the file's subvolume, because the chunks were stored with the
+        // write quorum of that subvolume.
         let neighbor = commit.create.as_ref().map_or(commit.ino, |new| new.parent);
         let (parts, commit) = split(commit, staging);
         let mut create = Some(new_staging_inode(self.meta, neighbor));
@@ -401,8 +411,8 @@ impl CommitSender<'_> {
                 })
                 .await?;
             }
-            // Nobody sees the staging inode, so a part need not be atomic. Making it so would copy all
-            // earlier parts.
+            // Nobody sees the staging inode, so a part need not be atomic. Making it so would copy
+            // all earlier parts.
             self.send_edits(staging, &part).await?;
             failpoint::hit(Failpoint::CommitStaged);
         }
@@ -416,7 +426,8 @@ fn push_halves<'a, T>(stack: &mut Vec<&'a [T]>, items: &'a [T]) {
     stack.extend([second, first]);
 }
 
-/// Returns a commit of `edits` with those of `chunks` that they use. Any other would be deleted.
+/// Returns a commit of `edits` with those of `chunks` that they use. A chunk that a commit lists
+/// without using it would be deleted.
 fn commit_of(ino: InodeId, edits: &[Edit], chunks: &[ChunkRef]) -> FileCommit {
     let mut commit = FileCommit::new(ino);
     let mut indexes = BTreeMap::new();
@@ -476,8 +487,9 @@ fn split(mut commit: FileCommit, staging: InodeId) -> (Vec<FileCommit>, FileComm
     let chunks = std::mem::take(&mut commit.chunks);
     let edits = std::mem::take(&mut commit.edits);
 
-    // A chunk can be listed only once, and appended data cannot be copied. So chunks with appended
-    // data stay in the commit, under a new index.
+    // A chunk can be listed in only one commit, and an `Append` cannot be turned into a copy from
+    // the staging inode. So the chunks with appended data stay in the final commit, under a new
+    // index.
     let mut kept_index = vec![None; chunks.len()];
     for edit in &edits {
         if let Edit::Append(data) = edit {

@@ -1,4 +1,5 @@
-//! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC.
+//! Placements for new chunks, prefetched in batches so that a small file needs no allocation RPC. A
+//! *placement* is the set of storage nodes that the leader has chosen for a new chunk.
 //!
 //! Each subvolume has its own batch, because it has its own replica count.
 

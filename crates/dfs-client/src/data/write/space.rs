@@ -1,4 +1,8 @@
-//! Waits for a space grant when the one that the client holds is too small.
+//! Takes space for a write from the client's space grant, and waits for a larger grant if
+//! necessary.
+//!
+//! A *grant* is an amount of cluster space or quota that the leader promises to a session in
+//! advance, so that a lack of space fails the `write` call instead of a later upload.
 
 use std::time::Duration;
 
@@ -11,9 +15,10 @@ use crate::{
     state::session::{GrantOutcome, SpaceCharge},
 };
 
-/// Time without a response after which a write proceeds, unless its space is known to be scarce. Data
-/// is kept through an outage, so a write must not fail merely because it is the first in a while. The
-/// time exceeds a failover.
+/// Time without a response from the leader after which a write proceeds without a grant, unless its
+/// space is known to be scarce. The client buffers written data through an outage, so a write must
+/// not fail merely because it is the first in a while and has no grant yet. This time is longer
+/// than a failover.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before the leader is asked again.
@@ -21,9 +26,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Takes `amount` from the grant for `pool`, and asks the leader for more if necessary.
 ///
-/// A refusal may be due to this client's own requests: a commit in flight counts both in the quota and
-/// in the grant, and a logged removal has freed nothing yet. So the first refusal only makes this
-/// function wait for the log and for `settled`, which ends the requests that the caller knows of.
+/// A refusal may be due to this client's own pending requests: a commit in flight counts both in
+/// the quota and in the grant, and a removal in the write-behind log has freed nothing yet. So
+/// after the first refusal, this function drains the log, awaits `settled`, and asks again.
+/// `settled` must complete when the caller's own requests have finished.
 ///
 /// # Errors
 /// [`Error::SpaceRefused`], or the deadline expired.
@@ -55,9 +61,10 @@ async fn wait_for_grant(
     let mut shortage = None;
     loop {
         let request = grants.request(pool, amount, since);
-        // The first renewal to finish may have started before the request.
+        // Grants arrive with session renewals. Wait for up to two, because the first to finish may
+        // have started before the request.
         let renewals = sessions.renew_until(2, || grants.is_answered(&request));
-        // The outcome tells a timeout from a response.
+        // A timeout needs no handling here, because `outcome` below reports it as `Unanswered`.
         drop(timeout(response_timeout, renewals).await);
         let is_overdue = since.elapsed() >= response_timeout;
         match grants.outcome(&request) {

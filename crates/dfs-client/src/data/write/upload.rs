@@ -1,11 +1,11 @@
 //! Uploads one chunk to a write quorum of nodes, retrying with new placements until the deadline.
 //!
-//! The deadline measures a lack of progress: it begins anew while uploads advance in the queue of a busy
-//! node. That does not apply to an upload that keeps failing, whose writer would otherwise get no error
-//! for as long as any node is busy.
+//! The deadline measures a lack of progress: it begins anew while uploads advance in the queue of a
+//! busy node. That does not apply to an upload that keeps failing, whose writer would otherwise get
+//! no error for as long as any node is busy.
 //!
-//! A large chunk is streamed. The concurrent attempts of small chunks of one subvolume form a batch,
-//! which takes one placement and one request, and costs each replica one sync.
+//! A large chunk is streamed. The concurrent attempts of small chunks of one subvolume form a
+//! batch, which takes one placement and one request, and costs each replica one sync.
 
 use std::{
     fmt::Write as _,
@@ -55,14 +55,15 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Delay between two rounds of attempts, each of which lasts until the deadline.
 const ROUND_DELAY: Duration = Duration::from_millis(250);
 
-/// Number of failed attempts, other than refusals by a busy node, after which a queue that advances no
-/// longer extends the deadline of an upload.
+/// Number of failed attempts, other than refusals by a busy node, after which a queue that advances
+/// no longer extends the deadline of an upload.
 const EXTENDED_FAILURES_MAX: u32 = 8;
 
-/// Number of refusals that a waiter may fall behind. One that it misses is repeated in the next round.
+/// Capacity of the channel that announces `ClusterTooSmall` refusals. A waiter that misses a
+/// refusal gets it again in the upload's next round.
 const REFUSALS_MAX: usize = 256;
 
-/// What a chunk is charged beyond its length, for its header, checksums and index entry.
+/// The space that a chunk counts as beyond its length, for its header, checksums and index entry.
 pub(crate) const CHUNK_OVERHEAD_BYTES: u64 = 512;
 
 /// Stores the chunks of one client.
@@ -146,7 +147,8 @@ impl ChunkWriter {
         }
     }
 
-    /// Returns whether uploads advance in the queue of a busy node, and none of inode `ino` is stalled.
+    /// Returns whether uploads advance in the queue of a busy node, and none of inode `ino` is
+    /// stalled.
     pub(crate) fn is_queue_advancing_for(&self, ino: InodeId) -> bool {
         self.meta.is_upload_queue_advancing() && !self.stalled.lock().contains(&ino)
     }
@@ -160,8 +162,9 @@ impl ChunkWriter {
     /// deadline begins anew if `is_advancing` holds when it expires.
     ///
     /// # Errors
-    /// The caller's deadline has expired, or the cluster has too few storage nodes for an upload of an
-    /// inode for which `depends_on` holds. A `hard` client waits in both cases.
+    /// The caller's deadline has expired, or the cluster has too few storage nodes for an upload of
+    /// an inode for which `depends_on` holds. With `Options::hard`, the client keeps waiting in
+    /// both cases.
     pub(crate) async fn within_deadline<T>(
         &self,
         work: impl Future<Output = T>,
@@ -173,7 +176,8 @@ impl ChunkWriter {
         if let Some(output) = futures::future::poll_immediate(&mut work).await {
             return Ok(output);
         }
-        // Only later refusals count, because an administrator may have acted since the earlier ones.
+        // Only later refusals count, because an administrator may have acted since the earlier
+        // ones.
         let mut refusals = self.refusals.subscribe();
         let refusal = async {
             loop {
@@ -213,7 +217,8 @@ impl ChunkWriter {
             if !self.meta.is_upload_queue_advancing() {
                 return outcome;
             }
-            // Also after `work` has ended: an attempt that fails after a long wait needs time for another.
+            // Restart the timeout even if `work` has ended, because an attempt that fails after a
+            // long wait in the queue must leave time for another attempt.
             timeout.restart();
             if outcome.is_ok() {
                 return outcome;
@@ -236,7 +241,8 @@ impl ChunkWriter {
         charge_space(&self.meta, pool, bytes, async { Ok(()) }).await
     }
 
-    /// Like [`Self::store`] until the deadline, for data that has no space charge yet.
+    /// Sets aside the space for `data` with [`Self::charge`], and then calls [`Self::store`], with
+    /// retries until the deadline.
     ///
     /// # Errors
     /// [`Error::SpaceRefused`], and those of [`Self::store`].
@@ -252,15 +258,15 @@ impl ChunkWriter {
         stored.await.inspect(|_| charge.consume_all())
     }
 
-    /// Stores `data` as chunk `index` of `upload_id`. Every attempt uses a new chunk id: the bytes of an
-    /// id never change, and after a lost response it is unknown which nodes have them.
+    /// Stores `data` as chunk `index` of `upload_id`. Every attempt uses a new chunk id: the bytes
+    /// of an id never change, and after a lost response it is unknown which nodes have them.
     ///
     /// Small chunks share a request if their calls are first polled without an intervening wait, as
     /// by `join_all`.
     ///
     /// # Errors
-    /// The error of the metadata (no space, quota exceeded, not enough nodes), or no attempt reached the
-    /// write quorum within the time that `retry` allows.
+    /// The error of the metadata (no space, quota exceeded, not enough nodes), or no attempt
+    /// reached the write quorum within the time that `retry` allows.
     pub(crate) async fn store(
         &self,
         retry: Retry,
@@ -278,7 +284,8 @@ impl ChunkWriter {
             {
                 Err(error) if error.is_upload_outage() && self.meta.keeps_retrying(retry) => {
                     let is_refused = error.code() == ErrorCode::ClusterTooSmall;
-                    // A refusal takes no time, so its rounds would flood the log.
+                    // Warn only once about `ClusterTooSmall`. That error comes at once, so a
+                    // warning in each round would flood the log.
                     if !is_refused || stalled.is_none() {
                         tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
                     }
@@ -374,7 +381,8 @@ enum UnsentPut {
 #[derive(Clone)]
 enum BatchReply {
     Attempted(Result<SentPut, UnsentPut>),
-    /// There are too many framed connections. The chunk must be streamed.
+    /// There are too many framed connections, which batches need. The chunk must be sent as a gRPC
+    /// stream.
     NoConnection,
 }
 
@@ -430,7 +438,8 @@ impl PutSender {
                 return Ok((placement, primary, permit));
             }
             let permit = primary.batch_permits().acquire_owned().await;
-            // If the batches before this one have timed out, it need not wait for another timeout.
+            // If the primary has failed while this batch waited, take another placement rather than
+            // wait for another timeout.
             if !primary.failed_recently() {
                 return Ok((placement, primary, permit.expect("never closed")));
             }
@@ -469,7 +478,8 @@ impl PutSender {
         batch: BatchWrites<PutRequest>,
     ) -> Vec<BatchReply> {
         let placed = self.place_batch(subvolume).await;
-        // Chunks join the batch while it waits, so a busy node gets larger requests, not a longer queue.
+        // Chunks join the batch while it waits, so a busy node gets larger requests, not a longer
+        // queue.
         let batch = batch.close();
         let (placement, primary, _permit) = match placed {
             Ok(placed) => placed,
@@ -485,7 +495,8 @@ impl PutSender {
             Ok(Some(outcomes)) => outcomes.into_iter().map(Ok).collect(),
             Ok(None) => return vec![BatchReply::NoConnection; batch.len()],
             Err(error) => {
-                // Before the permit passes to the next batch, which checks for a failure.
+                // Record the failure now, before the permit passes to the next batch, which checks
+                // for it in `place_batch`.
                 if error.code == ErrorCode::TimedOut {
                     nodes.record_failure(primary.id);
                 }
@@ -562,8 +573,9 @@ impl ChunkUpload<'_> {
             let sender = writer.sender.clone();
             Box::pin(sender.send_batch(cluster_id, subvolume, batch))
         });
-        // Polling the reply usually closes the batch, so the other uploads that can run go first. Yielding
-        // moves a FUSE request to another thread, which a sequential writer is spared.
+        // Polling the reply usually closes the batch, so yield first to let other runnable uploads
+        // join it. A sequential writer skips this, because it has no other uploads, and yielding
+        // would move its FUSE request to another thread.
         let is_sequential = &writer.sender.is_sequential;
         if !is_sequential.swap(false, Ordering::Relaxed) {
             tokio::task::yield_now().await;
@@ -613,11 +625,14 @@ impl ChunkUpload<'_> {
                 self.tried.record(&primary.address(), &error);
                 Err(error)
             }
-            // The node is healthy, and accepts a retry once it has credited earlier uploads.
+            // The node enforces the limit on uncommitted uploads. It is healthy, and accepts a
+            // retry once earlier uploads no longer count against that limit.
             Err(error) if error.code == ErrorCode::QuotaExceeded => Err(error),
-            // The node is healthy too. Avoiding it would only move the burst, and reads, to the others.
+            // An overloaded node is healthy too. Avoiding it would only move the burst of uploads,
+            // and the reads, to the other nodes.
             Err(error) if error.code == ErrorCode::Overloaded => {
-                // A node of 0.3.0 also refuses uploads when it is stuck, and has no queue that would tell.
+                // A node of release 0.3.0 also refuses uploads when it is stuck, and has no upload
+                // queue whose progress would show the difference. So it counts as failed.
                 if primary.upload_window().is_fully_open() {
                     nodes.record_failure(primary.id);
                 }
@@ -627,7 +642,8 @@ impl ChunkUpload<'_> {
                 Err(error)
             }
             Err(error) => {
-                // The node may have been too busy. In its queue, the next upload can tell.
+                // The node may only have been too busy. Make the next upload enter the node's
+                // queue, where it sees whether the node makes progress.
                 if error.code == ErrorCode::TimedOut {
                     primary.upload_window().close();
                 }

@@ -2,8 +2,13 @@
 //! again after a leader change.
 //!
 //! A lock ends with its session, and the state machine rejects the commits of an expired session.
-//! Fencing therefore only has to keep the former holder from continuing in the next session: its
-//! file fails, and so do all changes of its process (see [`crate::CallingThread`]).
+//! Fencing therefore only has to keep the former holder from continuing in the client's next
+//! session. Operations on the locked file fail, and so do all changes by the holder's process (see
+//! [`crate::CallingThread`]).
+//!
+//! The requests of one lock owner on one inode are serialized by a mutex, called the owner's
+//! *gate*. A *releasing* lock has been unlocked locally, but the leader has not acknowledged that
+//! yet.
 
 use std::{sync::Arc, time::Duration};
 
@@ -173,7 +178,8 @@ impl LockClient {
         wait: bool,
     ) -> Result<LockOutcome, Error> {
         let session = self.meta.session().await?;
-        // From now on, a new leader may wait for this session.
+        // From now on, a new leader may wait for this session to report its locks, so the client
+        // must notice a failover promptly.
         session.mark_requested_locks();
         self.meta.leader().probe_during_long_polls();
         let lock = request.held_by(session.id());
@@ -224,19 +230,21 @@ impl LockClient {
                 failpoint::hit(Failpoint::LockGranted);
             }
             let is_recorded = self.sessions().change_locks(ino, |held, releasing| {
-                // The response may come from the previous leader, and may have been delayed while the
-                // renewal told the new leader that this client holds no lock. The new leader would
-                // then grant the lock to another client too. Only a second request can tell.
+                // The response may come from the previous leader, and may have been delayed while
+                // the renewal told the new leader that this client holds no lock. The new leader
+                // would then grant the lock to another client too. So if the locks have been
+                // reported to another leader since the request was sent, repeat the request.
                 if locks.reported_to() != reported_to {
                     return Ok(false);
                 }
                 if !is_granted {
-                    // flock(2) releases the existing lock on conversion, even if the new lock is not
-                    // granted.
+                    // flock(2) releases the existing lock on conversion, even if the new lock is
+                    // not granted.
                     held.unlock(ino, lock.class, lock.owner, 0, u64::MAX);
                     return Ok(true);
                 }
-                // The loss of a lock that is added after the expiry would go unnoticed.
+                // The session has expired meanwhile, and its lost locks have already been recorded.
+                // If this lock were added now, nobody would notice that it is lost too.
                 if session.is_lost() {
                     let operation = format!("lock inode {ino}");
                     return Err(Error::rejected(ErrorCode::SessionExpired, operation));
@@ -272,9 +280,9 @@ impl LockClient {
         self.unlock_if(ino, request, || true).await;
     }
 
-    /// Like [`Self::unlock`], but only if `is_due` returns true. It is called once, after the earlier requests
-    /// of the owner have ended and before any later one begins. The unlock therefore never releases a lock
-    /// that was requested after the decision.
+    /// Like [`Self::unlock`], but only if `is_due` returns true. `is_due` is called once, after the
+    /// earlier requests of the owner have ended and before any later one begins. The unlock
+    /// therefore never releases a lock that was requested after the decision.
     pub async fn unlock_if(
         &self,
         ino: InodeId,
@@ -313,7 +321,8 @@ impl LockClient {
     /// Checks whether the [`CallingThread`] may change the file `ino`, as far as is known now.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if an exclusive lock of its process or on the file is lost and not released.
+    /// [`Error::LockLost`] if an exclusive lock of its process or on the file is lost and not
+    /// released.
     pub fn check_caller(&self, ino: InodeId) -> Result<(), Error> {
         let caller = CallingThread::current();
         self.sessions().lost_locks().check_caller(caller, Some(ino))
@@ -331,8 +340,9 @@ impl LockClient {
 
     /// Retries, in the background, the unlocks that the previous process left unacknowledged.
     pub fn resume_unlocks(&self) {
-        // Renew now, because the last renewal may be old. A renewal reports the pins, so it had to
-        // wait until they were restored.
+        // Renew now, because the session's last renewal may be long ago. The renewal could not be
+        // sent earlier, because it reports the pins, and the previous process's open files had to
+        // be pinned again first.
         self.sessions().renew_now();
         let releasing: Vec<_> = self
             .sessions()
@@ -360,8 +370,8 @@ impl LockClient {
     /// The session may be that of the previous process and not yet resumed.
     fn begin_release(&self, ino: InodeId, request: LockRequest) -> Option<SessionId> {
         let locks = self.sessions().locks();
-        // A lock that may have been granted without a response is already being released in the
-        // background.
+        // Only held locks are looked for. If a request got no response, the lock that it may have
+        // acquired is already being released in the background.
         let found = request.find_in(ino, &locks.held());
         if let Some(found) = found {
             let lock = request.held_by(found.owner.session);
@@ -370,7 +380,8 @@ impl LockClient {
                 mark_releasing(ino, lock, held, releasing);
             });
         }
-        // Last, because a lock can be lost as long as it is held.
+        // Do this last. While a lock is still in the held table, the session can expire and turn it
+        // into a lost lock, which would then never be released.
         self.sessions()
             .release_lost_locks(ino, |lock| request.covers(lock));
         Some(found?.owner.session)

@@ -1,7 +1,12 @@
 //! Renews the session six times per lease period, and replaces it after it expires.
 //!
-//! A renewal also reports what only the leader's memory holds: pins, locks, name reservations and
-//! space grants.
+//! A renewal also reports the session state that the leader keeps only in memory, and that a new
+//! leader therefore lacks:
+//!
+//! - *pins*, which keep open files and uncommitted chunks from being garbage-collected;
+//! - file locks;
+//! - *reservations* of the names of new files that are not committed yet;
+//! - *grants* of space that the leader has promised to the session.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,13 +27,16 @@ use crate::{
 const RENEWALS_PER_LEASE: u32 = 6;
 /// Renewal interval while the session holds a reservation, which a new leader must learn quickly.
 const RESERVATION_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// Renewal interval while the session holds scarce space, which another client may be waiting for.
+/// Renewal interval while the session has a space grant that the leader has marked as scarce.
+/// Another client may be waiting for the unused part of that grant.
 const SCARCE_SPACE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the tasks that keep the session and the credentials of `meta` current.
 pub(crate) fn start(meta: &Arc<MetaClient>) {
-    // The credentials of a server are only borrowed. If this process renewed them, the leader would record
-    // a certificate that the server does not have, and might retire the authority of the one that it has.
+    // A client that runs with the credentials of a storage or metadata node only borrows them, and
+    // renews nothing. If it renewed the certificate, the leader would record a certificate that the
+    // node does not have, and might retire the certificate authority that the node still depends
+    // on.
     if meta.options().credentials.credential().role.is_node() {
         return;
     }
@@ -54,7 +62,8 @@ pub(crate) fn start(meta: &Arc<MetaClient>) {
 
 struct SessionRenewer {
     meta: Arc<MetaClient>,
-    /// Version of the leader's trust bundle, sent after each successful renewal.
+    /// Passes the leader's trust bundle version and the metadata addresses to the task that
+    /// refreshes the credentials, after each successful renewal.
     announcement: watch::Sender<LeaderAnnouncement>,
     lease: Duration,
     /// The session to which `needs_full_report` and `leader` apply.
@@ -160,7 +169,8 @@ impl SessionRenewer {
             // A follower read can still open a file that was unlinked this long ago, so garbage
             // collection must treat the pins as that much older.
             let age = created.elapsed() + meta.options().max_staleness.unwrap_or_default();
-            // A logged change of the same name must reach the leader before the reservation.
+            // Do not report a reservation while the write-behind log has a change of the same name,
+            // because that change must reach the leader first.
             let (reservations, local_reservations) = meta.cache().inspect(|table| {
                 session
                     .reservations()
@@ -191,8 +201,9 @@ impl SessionRenewer {
             .confirm(&response.confirmed_reservations);
         sessions.space().apply(&space, response.space_grants);
         if sessions.space().holds_scarce_space() && !session.has_leased_inodes() {
-            // A new leader waits only for the reports of sessions that have leased inode numbers. It could
-            // otherwise give away the grant of a client that just appends to existing files.
+            // Lease inode numbers, although no file is created, because a new leader waits only for
+            // the reports of sessions that have done so. Otherwise it could give away the space
+            // that was granted to a client which only appends to existing files.
             let client = meta.clone();
             meta.tasks().spawn_until_stopped(Box::pin(async move {
                 if let Err(error) = client.allocate_inode().await {

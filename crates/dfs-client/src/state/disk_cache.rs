@@ -54,8 +54,8 @@ const READ_QUEUE_MAX: usize = 4096;
 /// Bytes of the client's memory limit per cached chunk. An index entry takes about a quarter of
 /// this.
 const MEMORY_BYTES_PER_CHUNK: u64 = 512;
-/// Fills up to this size are copied, because a slice of a socket buffer may keep a much larger
-/// allocation alive.
+/// A *fill* is data that is queued for writing to the cache. Fills up to this size are copied,
+/// because a slice of a socket buffer may keep a much larger allocation alive.
 const COPIED_FILL_BYTES_MAX: usize = 256 << 10;
 
 /// Location and size of a disk cache. See [`Options::disk_cache`](crate::Options::disk_cache).
@@ -80,7 +80,8 @@ pub struct DiskCacheStatus {
     pub evictions: u64,
     /// Number of I/O errors, timeouts and checksum mismatches.
     pub errors: u64,
-    /// Bytes that were not cached because the fill queue was full.
+    /// Bytes that were not cached because the queue of data that waits to be written to the cache
+    /// was full.
     pub dropped_bytes: u64,
     /// Why the cache currently serves no reads or accepts no new data.
     pub problem: Option<DiskCacheError>,
@@ -335,8 +336,8 @@ impl DiskCache {
         let _ = self.writes.send(WriterJob::WriteBehind(fill));
     }
 
-    /// Waits until the directory is locked and scanned, and all queued fills are written. Returns the
-    /// logical time to pass to [`Self::check_fits`].
+    /// Waits until the directory is locked and scanned, and all queued fills are written. Returns
+    /// the logical time to pass to [`Self::check_fits`].
     pub(crate) async fn begin_warmup(&self) -> Result<u64, DiskCacheError> {
         self.flush().await?;
         Ok(self.shared.index.lock().clock())
@@ -377,7 +378,8 @@ impl DiskCache {
         len.clamp(BLOCK_BYTES, self.queue_bytes as usize) as u32
     }
 
-    /// Waits for `len` bytes of queue space. Waiters take precedence over [`Self::fill_in_background`].
+    /// Waits for `len` bytes of queue space. Waiters take precedence over
+    /// [`Self::fill_in_background`].
     async fn reserve(&self, len: usize) -> Result<OwnedSemaphorePermit, DiskCacheError> {
         let space = Arc::clone(&self.queue_space).acquire_many_owned(self.queue_cost(len));
         let space = self.shared.health.while_writer_responds(space).await?;

@@ -1,4 +1,7 @@
-//! How far the log of write-behind has been applied. Requests that must follow logged changes wait here.
+//! Tracks how far the leader has applied the write-behind log.
+//!
+//! That log holds the changes that the client has completed locally, but not yet made durable.
+//! Requests that must come after those changes wait here.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -10,10 +13,12 @@ use tokio::sync::{Notify, watch};
 
 use crate::Error;
 
-/// Time without progress after which a log counts as stalled, in nanoseconds. It exceeds a failover.
+/// Time without progress after which a log counts as stalled, in nanoseconds. It is longer than a
+/// failover.
 const STALL_NS: u64 = 5_000_000_000;
 
-/// A position in the log is the number of changes up to it.
+/// The progress of the log. A *position* is the total number of changes that were added to the log
+/// up to that point.
 #[derive(Default)]
 pub(crate) struct LogProgress {
     is_enabled: AtomicBool,
@@ -22,9 +27,10 @@ pub(crate) struct LogProgress {
     processed: watch::Sender<u64>,
     /// The highest position for which somebody has waited.
     awaited: AtomicU64,
-    /// The file data of the changes that are not processed.
+    /// The bytes of file data in the changes that have not been processed yet.
     bytes: AtomicU64,
-    /// When a change was last processed, or was added to an empty log, according to [`boot_now_ns`].
+    /// When a change was last processed, or was added to an empty log, according to
+    /// [`boot_now_ns`].
     progressed_ns: AtomicU64,
     sender_needed: Notify,
     /// Why changes were dropped, until that is acknowledged.
@@ -64,7 +70,8 @@ impl LogProgress {
         self.end.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Counts further file data, unless the log would then have too much.
+    /// Adds `bytes` of file data to the total. Returns false, and adds nothing, if that would
+    /// exceed the limit.
     pub(crate) fn reserve(&self, bytes: u64) -> bool {
         let add = |held: u64| {
             held.checked_add(bytes)
@@ -97,8 +104,9 @@ impl LogProgress {
         }
     }
 
-    /// Fails while a loss has not been acknowledged. Later changes may depend on the lost ones, such as the
-    /// removal of the files that were copied.
+    /// Fails if changes have been lost, until the loss is acknowledged. Later changes must not
+    /// proceed, because they may depend on the lost ones. For example, a program may remove files
+    /// because it believes that it has copied them.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.failure.lock().clone().map_or(Ok(()), Err)
     }
@@ -116,7 +124,7 @@ impl LogProgress {
         }
     }
 
-    /// Returns the previous failure.
+    /// Sets or clears the failure, and returns the previous one.
     pub(crate) fn replace_failure(&self, failure: Option<Error>) -> Option<Error> {
         std::mem::replace(&mut self.failure.lock(), failure)
     }

@@ -3,6 +3,11 @@
 //!
 //! The cache is empty unless a [`LeaseHolder`](crate::LeaseHolder) exists. Every read of the client
 //! then consults it, and every response and mutation updates it.
+//!
+//! A cached item is valid under a *lease*, until the leader *recalls* it. All leases also need a
+//! current *term*: a period of 2 s, which the client keeps renewing. The leader knows the client by
+//! a *holder* id. A *brief* lease ends with the current term. An *exclusive* lease on a directory
+//! lets the client decide changes there by itself, and with write-behind, queue them in its *log*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,11 +47,11 @@ const LAYOUT_AGE_MAX: Duration = Duration::from_secs(600);
 pub enum CacheStatus {
     /// The client holds no leases. It caches nothing, or for a fixed time.
     Unleased,
-    /// The client has a term.
+    /// The client has a current lease term, so it can use its leases.
     Leased,
-    /// The cache has not been used lately, so the term was not renewed.
+    /// The cache has not been used lately, so the lease term was not renewed.
     Idle,
-    /// The cache is in use, but there has been no term for this long.
+    /// The cache is in use, but the client has been unable to renew its lease term for this long.
     Lost(Duration),
 }
 
@@ -83,8 +88,8 @@ impl CacheState {
 
 /// The inodes and dentries that a client may use without a request.
 ///
-/// Each read returns `None` unless the value is cached and valid, and otherwise says for how long it
-/// stays valid unless it is recalled. It also keeps the client from becoming idle.
+/// Each read returns `None` unless the value is cached and valid, and otherwise says for how long
+/// it stays valid unless it is recalled. It also keeps the client from becoming idle.
 pub struct MetadataCache {
     state: Mutex<CacheState>,
     /// Signals that the cache is in use again, or has given up its holder.
@@ -98,7 +103,8 @@ pub(crate) struct CacheTicket {
     policy: CachePolicy,
     stamp: CacheStamp,
     sent_at: Duration,
-    /// The end of brief leases. The leader's view of the term ends no earlier.
+    /// When the current term ends, and with it any brief leases in the response. The leader's view
+    /// of the term ends no earlier.
     term_end: Duration,
     had_logged: bool,
 }
@@ -130,7 +136,8 @@ impl MetadataCache {
                 table: CacheTable::new(usize::try_from(bytes_max).unwrap_or(usize::MAX)),
                 policy: CachePolicy::Nothing,
                 holder: None,
-                // A process whose session this one resumes may have left its kernel with a term.
+                // If this process has taken over a mount, the kernel may still cache entries under
+                // the previous process's last term.
                 last_term_end: now + LEASE_TERM,
                 used_at: now,
                 used_since: now,
@@ -179,7 +186,7 @@ impl MetadataCache {
         self.state.lock().policy != CachePolicy::Nothing
     }
 
-    /// Runs `f` on the tables. This is no use of the cache.
+    /// Runs `f` on the tables. This does not keep the client from becoming idle.
     pub(crate) fn inspect<R>(&self, f: impl FnOnce(&LeaseCache) -> R) -> R {
         f(&self.state.lock().table)
     }
@@ -220,14 +227,14 @@ impl MetadataCache {
         self.inspect(|table| table.is_contended(dir))
     }
 
-    /// Whether another client has recently changed a name in `dir`, which this one has leased.
+    /// Whether another client has recently changed a name in `dir`, which this client has leased.
     #[must_use]
     pub fn is_shared(&self, dir: InodeId) -> bool {
         self.inspect(|table| table.is_shared(dir, Self::now()))
     }
 
     /// Returns the attributes of an inode if their next change will be recalled, even if the client
-    /// is idle. This is no use of the cache.
+    /// is idle. This does not keep the client from becoming idle.
     #[must_use]
     pub fn followed_attr(&self, ino: InodeId) -> Option<Attr> {
         self.state.lock().table.followed_attr(ino).cloned()
@@ -252,15 +259,17 @@ impl MetadataCache {
         }
     }
 
-    /// Returns the name after which a leased directory has not been listed, unless all of it has.
+    /// If `dir` is leased and only partly listed, returns the name after which its listing must
+    /// continue.
     #[must_use]
     pub fn unlisted_after(&self, dir: InodeId) -> Option<Vec<u8>> {
         let (mut state, now) = self.lock_for_use();
         state.table.unlisted_after(dir, now).map(<[u8]>::to_vec)
     }
 
-    /// If `name` has been listed, returns the name after which the entries up to it lack attributes,
-    /// going back at most `limit` entries.
+    /// Finds where a listing must start to fetch the missing attributes of `name` and of the
+    /// entries just before it, going back at most `limit` entries. Returns the name after which to
+    /// start, or `None` if `name` has not been listed.
     #[must_use]
     pub fn start_of_gap(&self, dir: InodeId, name: &[u8], limit: usize) -> Option<Vec<u8>> {
         let state = self.state.lock();
@@ -322,7 +331,8 @@ impl MetadataCache {
 
     // Responses
 
-    /// Dates a request whose response is going to be cached.
+    /// Records the state of the cache before a request whose response is going to be cached. The
+    /// ticket later shows whether a recall or a change has overtaken the response.
     pub(crate) fn ticket(&self) -> CacheTicket {
         Self::ticket_of(&self.state.lock())
     }
@@ -475,7 +485,9 @@ impl MetadataCache {
         let table = &mut state.table;
         change.names = footprint.changed_names();
         change.inodes.extend(footprint.changed_inodes());
-        // A commit hides nothing: the client already shows its content, and keeps using the file.
+        // The names and inodes that a mutation changes are hidden from reads of the cache while it
+        // is in flight. A commit hides nothing, because the client already shows the new content,
+        // and keeps using the file.
         if footprint.atomicity() == Atomicity::Whole {
             let now = change.ticket.sent_at;
             let relinked = footprint
@@ -486,9 +498,10 @@ impl MetadataCache {
             change.hidden = names.chain(inodes).collect();
             table.begin_change(&change.hidden);
         }
-        // Another client may be changing an inode that arrives from elsewhere, and has recalled only
-        // the directory in which it found that inode. Nothing may be decided in the new directory
-        // until the response confirms the exclusive lease.
+        // This mutation links or moves an inode into a directory. Another client may be changing
+        // that inode right now, and its change has recalled only the directory in which it found
+        // the inode. So give up the exclusive lease on the new directory, and decide no changes
+        // there locally until the response confirms the lease.
         let is_within_directory = footprint
             .renamed_between()
             .is_some_and(|[from, to]| from == to);
@@ -500,8 +513,8 @@ impl MetadataCache {
         change
     }
 
-    /// Updates the cache from the response to a batch that was sent with `ticket`. `changes` are the
-    /// applied ones.
+    /// Updates the cache from the response to a batch that was sent with `ticket`. `changes` are
+    /// the changes that the leader has applied.
     pub(crate) fn finish_batch<'a>(
         &self,
         ticket: CacheTicket,
@@ -542,7 +555,8 @@ impl MetadataCache {
         }
         replace_names(table, &names, response, ticket.stamp);
         replace_inodes(table, inodes.iter().copied(), response, ticket.stamp);
-        // The attributes of a new file were logged before its last writes.
+        // The cached attributes of a new file date from when its creation was logged, and may lack
+        // its last writes.
         for ino in new_files {
             if table.is_logged(&Target::Inode(ino)) {
                 table.invalidate_attr(ino);
@@ -561,8 +575,8 @@ impl MetadataCache {
         }
     }
 
-    /// Gives up all leases, because the client does not know what its own changes have done. `dropped` are
-    /// logged changes that will never be applied.
+    /// Gives up all leases, because the client does not know what its own changes have done.
+    /// `dropped` are logged changes that will never be applied.
     pub(crate) fn give_up<'a>(&self, dropped: impl Iterator<Item = &'a LoggedTargets>) {
         let mut state = self.state.lock();
         for change in dropped {
@@ -606,14 +620,15 @@ impl MetadataCache {
         state.table.term_end().saturating_sub(Self::now())
     }
 
-    /// Returns the time after which nothing from any earlier term is used.
+    /// Returns how long it takes until all terms so far have ended, including those of earlier
+    /// holders.
     pub(crate) fn previous_term(&self) -> Duration {
         let state = self.state.lock();
         state.last_term_end.saturating_sub(Self::now())
     }
 
-    /// Applies the response to a renewal that was sent as the holder `sent_as`. Returns false if that
-    /// holder was given up in the meantime.
+    /// Applies the response to a renewal that was sent as the holder `sent_as`. Returns false if
+    /// that holder was given up in the meantime.
     pub(crate) fn renewed(
         &self,
         sent_as: Option<HolderId>,
@@ -661,7 +676,8 @@ fn insert_attr(
     table.insert_attr(attr.clone(), key, validity, ticket.stamp, now);
 }
 
-/// Stores `names` as the response to an own change has them, or invalidates them.
+/// Updates `names` from the response to a mutation of this client. A name that the response does
+/// not lease is invalidated.
 fn replace_names(
     table: &mut LeaseCache,
     names: &[DentryName],
@@ -728,7 +744,8 @@ fn replace_exclusive(
         is_withdrawn |=
             writes_behind(table.set_exclusive(dir, lease, stamp)) && !writes_behind(lease);
     }
-    // The quota may be running out, which concerns the other directories too.
+    // The leader may have withdrawn write-behind because the quota is running out. That would
+    // concern the other directories too, so end all exclusive leases.
     if is_withdrawn {
         table.end_exclusive();
     }
@@ -741,8 +758,9 @@ pub(crate) struct LoggedTargets {
     pub(crate) created: Option<EntryTarget>,
 }
 
-/// A mutation in flight. The leader does not recall what it changes from this client, so the client
-/// gives up all its leases if the outcome stays unknown, which includes dropping this value.
+/// A mutation of this client that is in flight. The leader sends no recalls to a client for its own
+/// changes, so the cache must be updated from the response. If this value is dropped without
+/// `finish`, the outcome is unknown, and the client gives up all its leases.
 pub(crate) struct OwnChange<'a> {
     cache: &'a MetadataCache,
     ticket: CacheTicket,
@@ -770,7 +788,8 @@ impl OwnChange<'_> {
         table.end_change(&self.hidden);
 
         replace_names(table, &self.names, response, stamp);
-        // The response to a retry lists what the request would change now, but names what it did.
+        // If the mutation was retried, `changed_inodes` lists what the request would change now,
+        // whereas `attr` and `replaced` are what it did change. Update all of them.
         let named = response.attr.iter().chain(&response.replaced);
         let affected = self
             .inodes

@@ -1,8 +1,13 @@
 //! The local state of a client's sessions. Nothing in this module sends a request.
 //!
-//! A [`Session`] holds what is lost when it expires. The [`SessionTracker`] holds the current
-//! session and what outlives it: the pins, the locks, the space charges and the checkpoint for the next
-//! process.
+//! A *session* is the client's registration with the metadata leader, and expires unless it is
+//! renewed. A [`Session`] holds the state that is lost on expiry. The [`SessionTracker`] holds the
+//! current session and the state that outlives it:
+//!
+//! - the *pins*, which keep open files and uncommitted chunks from being garbage-collected;
+//! - the file locks;
+//! - the space that is set aside for writes which are not committed yet;
+//! - the *checkpoint*, a local record from which the next process can resume the session.
 
 mod held_locks;
 mod lost_locks;
@@ -55,14 +60,18 @@ pub(crate) struct Session {
     id: SessionId,
     request_ids: Arc<RequestIds>,
     reservations: ReservationTable,
-    /// The closed write-once files whose `Seal` has not been sent yet.
+    /// The write-once files that have been closed, but whose `Seal` request, which makes them
+    /// immutable, has not been sent yet.
     unsealed: Mutex<Vec<u64>>,
     inodes: tokio::sync::Mutex<InodeNumberLease>,
-    /// Whether a new leader waits for this session's reservations.
+    /// Whether the session has leased inode numbers for new files. It may then have reserved names,
+    /// so a new leader waits for it to report those reservations.
     has_leased_inodes: AtomicBool,
-    /// Whether a new leader may wait for this session's file locks.
+    /// Whether the session has ever requested a file lock. A new leader may then wait for it to
+    /// report its locks.
     has_requested_locks: AtomicBool,
-    /// Whether the leader is told that this session writes behind.
+    /// Whether the client has told the leader, or is telling it, that this session uses
+    /// write-behind.
     announces_write_behind: AtomicBool,
     lost: AtomicBool,
     /// The session cannot expire before this time, according to [`boot_now_ns`].
@@ -109,7 +118,8 @@ impl Session {
         self.inodes.lock().await
     }
 
-    /// Returns whether a new leader waits for this session's reservations.
+    /// Returns whether the session has leased inode numbers, so that a new leader waits for it to
+    /// report its name reservations.
     pub(crate) fn has_leased_inodes(&self) -> bool {
         self.has_leased_inodes.load(Ordering::Relaxed)
     }
@@ -129,14 +139,15 @@ impl Session {
         self.has_leased_inodes() || self.has_requested_locks.load(Ordering::Relaxed)
     }
 
-    /// Records whether the leader is told that this session writes behind. Returns the previous value.
+    /// Records whether the leader has been told that this session uses write-behind. Returns the
+    /// previous value.
     pub(crate) fn set_write_behind_announced(&self, is_announced: bool) -> bool {
         self.announces_write_behind
             .swap(is_announced, Ordering::Relaxed)
     }
 
-    /// Queues a file for sealing. Returns true if the queue was empty, in which case the caller must
-    /// arrange for a call of [`Self::take_unsealed`].
+    /// Queues a file for sealing. Returns true if the queue was empty, in which case the caller
+    /// must arrange for a call of [`Self::take_unsealed`].
     pub(crate) fn queue_seal(&self, ino: InodeId) -> bool {
         let mut unsealed = self.unsealed.lock();
         unsealed.push(ino.0);
@@ -148,7 +159,7 @@ impl Session {
     }
 
     /// Extends the lease to `sent_ns + lease`, where `sent_ns` is the send time of the request that
-    /// the cluster granted.
+    /// opened or renewed the session.
     pub(crate) fn extend_lease(&self, sent_ns: u64, lease: Duration) {
         let lease_ns = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
         self.leased_until_ns
@@ -259,7 +270,8 @@ impl SessionTracker {
             tracing::warn!(session = %expired_session, locks, "the previous process's session has expired and its locks are lost");
         }
         if previous_session == Some(id) {
-            // The first renewal ends the previous process's pins.
+            // The previous process's session has been resumed. Renew at once, because the first
+            // renewal ends that process's pins.
             session.mark_leased_inodes();
             self.renew_now();
         }
@@ -310,7 +322,8 @@ impl SessionTracker {
         &self.locks
     }
 
-    /// Applies `change` to the held and the releasing locks of `ino`, and checkpoints the result.
+    /// Applies `change` to the two lock tables of `ino` (the held locks, and the locks whose
+    /// release is not yet acknowledged), and checkpoints the result.
     pub(crate) fn change_locks<T>(
         &self,
         ino: InodeId,
@@ -339,7 +352,8 @@ impl SessionTracker {
     }
 
     /// Renews the session because the leader may have changed. A new leader delays the creation of
-    /// names until it knows the reservations of all sessions that may have any, and likewise file locks.
+    /// names until all sessions that may have name reservations have reported them. It delays file
+    /// locks in the same way.
     pub(crate) fn report_to_new_leader(&self) {
         if self
             .live_session()
@@ -359,7 +373,7 @@ impl SessionTracker {
         self.renewals.send_modify(|count| *count += 1);
     }
 
-    /// Triggers renewals until `is_done` holds, but at most `renewals_max`.
+    /// Triggers renewals until `is_done` holds, but no more than `renewals_max` of them.
     pub(crate) async fn renew_until(&self, renewals_max: u32, is_done: impl Fn() -> bool) {
         let mut renewals = self.renewals.subscribe();
         for _ in 0..renewals_max {

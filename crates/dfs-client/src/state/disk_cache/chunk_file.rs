@@ -1,5 +1,5 @@
-//! The format of a cached chunk: a sparse file with the chunk's bytes at their own offsets, followed
-//! by a table with one 16-byte tag per block.
+//! The format of a cached chunk: a sparse file with the chunk's bytes at their own offsets,
+//! followed by a table with one 16-byte tag per block.
 //!
 //! ```text
 //! tag = CRC32C of the block (4) | block number (4) | SHA-256(chunk id, chunk SHA-256)[..8]
@@ -7,7 +7,8 @@
 //!
 //! Integers are little-endian. A tag that is zero or beyond the end of the file marks a missing
 //! block. Data is written before its tag and read after it, so neither a concurrent reader nor a
-//! killed writer finds a tag without its data. After a power failure, verification does.
+//! killed writer finds a tag without its data. After a power failure, a tag can lack its data, but
+//! the block then fails verification.
 
 use std::{fs::File, io, num::NonZeroU64, ops::Range, os::unix::fs::FileExt as _};
 
@@ -20,8 +21,8 @@ use dfs_types::{
 use rustix::fs::{Advice, fadvise};
 
 const TAG_BYTES: usize = 16;
-/// Ranges of at least this size are dropped from the page cache, which holds the same bytes for
-/// the mount. Smaller ones are not worth a system call.
+/// Ranges of at least this size are dropped from the page cache after use, because the kernel
+/// already caches the same bytes for the mounted file. Smaller ranges are not worth a system call.
 pub(super) const UNCACHED_BYTES_MIN: usize = 128 << 10;
 
 type BlockTag = [u8; TAG_BYTES];
@@ -106,7 +107,8 @@ pub(super) fn read(
     let fingerprint = key.fingerprint();
     let first_block = range.start / BLOCK_BYTES;
     let mut tags = vec![[0; TAG_BYTES]; range.len().div_ceil(BLOCK_BYTES)];
-    // Read-ahead would load pages that nothing drops. Advice is optional, so errors are ignored.
+    // Disable the kernel's read-ahead, which would load pages that `read_data` does not drop from
+    // the page cache afterwards. The advice is optional, so errors are ignored.
     let _ = fadvise(file, 0, None, Advice::Random);
     read_padded(file, tags.as_flattened_mut(), key.tag_offset(first_block))?;
     // Block `i` counts from the start of the range.

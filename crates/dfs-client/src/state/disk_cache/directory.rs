@@ -156,8 +156,9 @@ fn stat_or_create(path: &Path) -> io::Result<Metadata> {
     }
 }
 
-/// Returns whether only root and this process's user and group can replace the directory's entries,
-/// or have created the symbolic link.
+/// Returns whether an ancestor of the cache is safe from other users. It must belong to root or to
+/// this process's user. If it is a directory, it must also be sticky, or writable only by its owner
+/// and this process's group.
 fn is_protected(metadata: &Metadata) -> bool {
     let mode = Mode::from_raw_mode(metadata.mode());
     let is_shared = mode.contains(Mode::WOTH)

@@ -22,13 +22,14 @@ use super::{
     index::{ChunkList, FILE_OVERHEAD_BYTES},
 };
 
-/// Interval between attempts to open or lock the directory, and between checks that it still exists.
+/// Interval between attempts to open or lock the directory, and between checks that it still
+/// exists.
 pub(super) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of later large writes after which a file's write-back has usually finished, so that its
 /// pages can be dropped.
 const WRITE_BACK_FILES: usize = 32;
 
-/// Verified blocks to be cached.
+/// Verified blocks that wait to be written to the cache.
 pub(super) struct CacheFill {
     pub(super) key: ChunkKey,
     /// Offset of the first block in the chunk.
@@ -101,7 +102,8 @@ impl CacheWriter {
         let outcome = self.try_acquire();
         let health = &self.shared.health;
         match &outcome {
-            // Expected while the previous server of a mount is exiting.
+            // `Locked` is not counted as an error. It is expected while the previous FUSE server
+            // process of a mount is exiting.
             Ok(_) | Err(DiskCacheError::Locked { .. }) => {}
             Err(error) => health.record_error(error),
         }
@@ -203,7 +205,8 @@ impl CacheWriter {
         let chunks_max = self.shared.chunks_max - usize::from(!is_cached);
         self.evict(dir, self.shared.options.size_bytes - needed, chunks_max)?;
         match self.write_buffer(dir, fill) {
-            // The disk is smaller than the cache. Without eviction, its content would never change.
+            // The disk has filled up before the cache has reached its configured size. Evict
+            // anyway, or the content of the cache would never change again.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -222,7 +225,8 @@ impl CacheWriter {
         let id = fill.key.id();
         let file = dir.open_for_write(id)?;
         let outcome = chunk_file::write(&file, &fill.key, fill.offset, &self.buffer);
-        // A failed write may have allocated space too. Some file systems report it only later.
+        // A failed write may have allocated space too. Some file systems report allocated blocks
+        // only later, so count at least the bytes that were written.
         let written_bytes = outcome.as_ref().map_or(0, |()| self.buffer.len() as u64);
         let allocated_bytes = written_bytes.max(file.metadata()?.blocks() * 512);
         self.shared.index.lock().record_write(id, allocated_bytes);

@@ -1,4 +1,7 @@
-//! The file locks that a client holds, is releasing or has lost, and their checkpoint.
+//! The file locks that a client holds, is releasing, or has lost with an expired session.
+//!
+//! Every change is also *checkpointed*: written to a local record file, from which the next process
+//! can resume the session after a crash.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -28,8 +31,8 @@ pub(crate) struct LeaderIncarnation {
 
 /// The client's view of its own locks.
 ///
-/// Requests for one owner and inode are serialized by a gate mutex. Otherwise a background release
-/// could remove a lock that the owner has since reacquired.
+/// Requests for one owner and inode are serialized by a mutex, called their *gate*. Otherwise a
+/// background release could remove a lock that the owner has since reacquired.
 ///
 /// Lock order: `held`, `releasing`, and then `lost` or `reported_to`.
 #[derive(Debug, Default)]
@@ -39,7 +42,8 @@ pub(crate) struct HeldLocks {
     /// releases them. Stored as shared locks, so that they never conflict.
     releasing: Mutex<LockTable>,
     lost: LostLocks,
-    /// The leader for which the last report was built. Changes only while `held` is locked.
+    /// The leader to which the client last reported all its locks. Changes only while `held` is
+    /// locked.
     reported_to: Mutex<LeaderIncarnation>,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
 }
@@ -134,8 +138,9 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Records that the locks of the expired `session` are lost, and returns their number. Then
-    /// calls `mark_session`, before any lock can be added.
+    /// Records that the locks of the expired `session` are lost, and returns their number. Calls
+    /// `mark_session`, which marks the session as lost, while the tables are still locked, so that
+    /// no lock of that session can be added in between.
     pub(super) fn lose(
         &self,
         checkpoint: &SessionCheckpoint,

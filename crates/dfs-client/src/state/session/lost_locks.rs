@@ -68,7 +68,8 @@ impl LostLocks {
         }
     }
 
-    /// Forgets the lost locks on `ino` for which `is_released` holds. Returns whether there were any.
+    /// Forgets the lost locks on `ino` for which `is_released` holds. Returns whether there were
+    /// any.
     pub(super) fn release(&self, ino: InodeId, is_released: impl Fn(&Lock) -> bool) -> bool {
         let unreleased = &mut self.state.lock().unreleased;
         let before = unreleased.len();
@@ -105,12 +106,14 @@ impl LostLocks {
         }
     }
 
-    /// Call after obtaining the session in which `caller` will make a change, to `file` if that is
-    /// an open file.
+    /// Checks that `caller` has not lost a lock that may have protected its next change. `file` is
+    /// the open file that it changes, if any. Call this after obtaining the session for the change,
+    /// so that the losses of all earlier sessions are recorded.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if an exclusive lock of the caller's process or on `file` is lost and not
-    /// released. The latter stops a child of the holder, which opens the file for itself.
+    /// [`Error::LockLost`] if an exclusive lock is lost and not released, and either belongs to the
+    /// caller's process or is on `file`. The second case stops a child process of the lock's holder
+    /// that has opened the file by itself.
     pub(crate) fn check_caller(
         &self,
         caller: Option<CallingThread>,

@@ -1,4 +1,5 @@
-//! Pins: the open files and uncommitted chunks of this client, which the leader must not garbage-collect.
+//! Pins: the open files and uncommitted chunks of this client, which the leader must not
+//! garbage-collect.
 //!
 //! Invariant: the set that the leader has acknowledged differs from `open` only in the pins
 //! listed in `changed`.

@@ -2,8 +2,8 @@
 //! retries.
 //!
 //! Invariant: each number is issued once and stays in `open` until its outcome is known or its
-//! deadline expires. `acked` is the highest number below all open ones. The leader may discard
-//! cached responses up to it.
+//! deadline expires. `acked` is the highest number below all open numbers. The leader may discard
+//! its cached responses up to `acked`.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,9 +1,11 @@
 //! Session resume: checkpoints the session and its locks for the next process on this machine.
 //!
 //! The session of a crashed process lives until its lease expires. The next process opens a session
-//! with the same client id and gets that session back, locks included. It needs the lock list to
-//! report it to a new leader. Reopening the session ends the previous process's name reservations,
-//! and the first renewal ends its pins. Its sequence numbers start above any that the previous process could have used.
+//! with the same client id and gets that session back, locks included. The locks are saved too,
+//! because the next process must report them to any new leader. The checkpoint is kept in a *record
+//! file*, a local file of fixed-size records. Reopening the session ends the previous process's
+//! name reservations, and the first renewal ends its pins. The next process's sequence numbers for
+//! mutations start above any that the previous process could have used.
 //!
 //! | the process dies before it               | the next process                                            |
 //! |------------------------------------------|-------------------------------------------------------------|
@@ -51,7 +53,7 @@ pub(crate) struct SavedLocks {
     pub(crate) lost: Vec<(InodeId, Lock)>,
 }
 
-/// The state of a checkpointed lock. The values are those of its record.
+/// The state of a checkpointed lock. The discriminants are stored in the lock's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LockState {
     Held = 0,

@@ -41,7 +41,8 @@ async fn run_blocking<T: Send + 'static>(
     dfs_rpc::sim_hooks::spawn_blocking(work).await?
 }
 
-/// Runs `work` on a blocking thread. Its error becomes that of `operation` on the local file `path`.
+/// Runs `work` on a blocking thread. An error is reported as a failure of `operation` on the local
+/// file `path`.
 async fn run_local<T: Send + 'static>(
     operation: &'static str,
     path: &Path,

@@ -1,7 +1,7 @@
 //! The path-based API, modeled on [`std::fs`] and [`tokio::fs`]. Start with [`Dfs`].
 //!
-//! Nothing here caches names or attributes: each operation looks up its path on the metadata
-//! nodes, one request per component, and then uses the [`inode`](crate::inode) API.
+//! Nothing here caches names or attributes: each operation looks up its path on the metadata nodes,
+//! usually with one request for all components, and then uses the [`inode`](crate::inode) API.
 
 /// Hidden first lines of a doctest: they start a cluster in the process and connect `dfs` to it.
 macro_rules! example_start {

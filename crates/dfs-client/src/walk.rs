@@ -1,9 +1,9 @@
 //! The tree walker of uploads, downloads, clones, removals, snapshot restores and mirror checks.
 //!
-//! [`walk_tree`] decides which directory is next, and a [`TreeVisitor`] lists the directory and does
-//! the work. The walk is depth first: it starts the subdirectories of one page before it reads the
-//! next page, so memory grows with the depth of the tree and not with its size. It does not recurse,
-//! because a tree can be too deep for the thread's stack.
+//! [`walk_tree`] decides which directory is next, and a [`TreeVisitor`] lists the directory and
+//! does the work. The walk is depth first: it starts the subdirectories of one page before it reads
+//! the next page, so memory grows with the depth of the tree and not with its size. It does not
+//! recurse, because a tree can be too deep for the thread's stack.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,8 +27,8 @@ pub trait TreeVisitor {
     /// Maximum number of concurrent calls of [`Self::visit`] and [`Self::leave`]; at least 1.
     const DIRECTORIES_PARALLEL: usize = 1;
 
-    /// Handles the page of entries that follows the name `after`, which is empty for the first page.
-    /// Adds the directories to descend into to `subdirectories`.
+    /// Handles the page of entries that follows the name `after`, which is empty for the first
+    /// page. Adds the directories to descend into to `subdirectories`.
     fn visit(
         &self,
         directory: &mut Self::Directory,
@@ -42,8 +42,8 @@ pub trait TreeVisitor {
         async { Ok(()) }
     }
 
-    /// Handles an error of [`Self::visit`] or [`Self::leave`]. After `Ok`, the walk skips the rest of
-    /// the directory, but still visits the subdirectories that were found.
+    /// Handles an error of [`Self::visit`] or [`Self::leave`]. After `Ok`, the walk skips the rest
+    /// of the directory, but still visits the subdirectories that were found.
     ///
     /// # Errors
     /// The error with which the walk ends. By default, every error ends it.
@@ -171,8 +171,8 @@ pub type PairedEntries = BTreeMap<Vec<u8>, [Option<Attr>; 2]>;
 /// # Errors
 /// A page was listed without attributes.
 pub fn pair_pages(pages: [Option<DirPage>; 2]) -> Result<(PairedEntries, NextStep), Error> {
-    // Beyond the end of either page, it is not known yet which names both directories have. The next
-    // step lists those names again.
+    // Pair only the names up to the end of the page that ends first. For later names, it is not
+    // known yet whether both directories have them. The next step lists those names again.
     let cursors = pages.iter().flatten().filter_map(DirPage::next_cursor);
     let last = cursors.min().map(<[u8]>::to_vec);
     let mut pairs = PairedEntries::new();

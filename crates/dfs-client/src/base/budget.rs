@@ -1,9 +1,10 @@
 //! The client's memory budget, shared by the write buffers and read-ahead of all open files.
 //!
 //! Writers wait while write buffers occupy three quarters of the budget. They check before they
-//! allocate, so each thread can exceed that share by one write. Readers never wait. They fetch more
-//! than they were asked for only if the budget has room for it. Otherwise they fetch just the caller's
-//! range, and keep it no longer than the call lasts, so an idle reader never exceeds the budget.
+//! allocate, so each thread can exceed that limit by one write. Readers never wait. They fetch more
+//! than they were asked for only if the budget has room for it. Otherwise they fetch just the
+//! caller's range, and keep it no longer than the call lasts, so an idle reader never exceeds the
+//! budget.
 
 use std::sync::{
     Arc,
@@ -26,7 +27,7 @@ pub(crate) struct ClientMemory {
     peak: AtomicU64,
     /// The part of `used` that is in write buffers.
     write_bytes: AtomicU64,
-    /// The part of `write_bytes` that is not being uploaded yet.
+    /// The part of `write_bytes` that is in *open* buffers, whose upload has not started yet.
     open_bytes: AtomicU64,
     write_released: Notify,
     /// Large buffers for reuse: the page faults of fresh memory cost more than copying into it.

@@ -1,4 +1,5 @@
-//! The client's estimate of cluster time.
+//! The client's estimate of cluster time, which is the clock from which the metadata leader takes
+//! timestamps.
 //!
 //! Tools such as `make` compare file timestamps, so all timestamps must come from one clock: the
 //! metadata leader's. But a writer records an mtime long before it commits, so it estimates the

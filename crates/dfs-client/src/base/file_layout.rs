@@ -6,7 +6,8 @@ use dfs_types::{Attr, Layout};
 use tokio::time::Instant;
 
 /// The committed attributes of a regular file, and the first page of extents of that data version.
-/// Clones are cheap. Unlike a [`ClusterFile`](crate::ClusterFile), it does not pin the inode.
+/// Clones are cheap. Unlike a [`ClusterFile`](crate::ClusterFile), it does not keep an unlinked
+/// file from being deleted.
 ///
 /// Replica locations and capabilities become outdated with [age](Self::age). A read then fetches
 /// the layout again, as it does for a file that has been open for a long time.

@@ -19,7 +19,8 @@ const INLINE_BYTES: usize = 32 << 10;
 pub(crate) struct ChunkChecksums {
     pub(crate) sha256: [u8; 32],
     pub(crate) block_crcs: Vec<u32>,
-    /// What the secondaries must acknowledge.
+    /// The hash that each secondary (a node to which the primary forwards the chunk) must include
+    /// in its signed acknowledgement.
     pub(crate) content: ContentHash,
 }
 

@@ -320,7 +320,8 @@ impl CloneSource {
                 length: u64::MAX,
             }],
             attrs: SetAttr {
-                // A default ACL of `parent` may have reduced the mode of the reservation.
+                // A default ACL of `parent` may have reduced the mode that the file got when its
+                // name was reserved.
                 mode: Some(self.attr.mode),
                 ..times(&self.attr)
             },

@@ -1,10 +1,10 @@
-//! The local writer of downloads and local restores, which never writes outside its destination.
+//! Writes the local files of downloads and restores, and never writes outside of the destination.
 //!
 //! Names and symbolic links come from a cluster or a backup and are not trusted, nor are the links
 //! that the destination already contains. Only `LocalDir::open` and [`LocalEntry::at`] take a path,
 //! which the user has chosen. Every other system call takes a descriptor and at most one validated
-//! name, and follows no link, so paths may also be longer than `PATH_MAX`. An existing file is never
-//! opened for writing, so a hard link to a file elsewhere is not written through.
+//! name, and follows no link, so paths may also be longer than `PATH_MAX`. An existing file is
+//! never opened for writing, so a hard link to a file elsewhere is not written through.
 //!
 //! All functions block, and fail with the error of their system call or with `InvalidInput` for an
 //! invalid name. The caller adds the path.
@@ -76,9 +76,9 @@ impl LocalDir {
         self.entry_below(path)?.open_directory()
     }
 
-    /// Prepares the directory for new entries. Its owner gets full access, which an earlier download
-    /// may have taken away. Other users lose the access that `final_mode` denies them, or they could
-    /// read the entries until the directory is complete.
+    /// Prepares the directory for new entries. Its owner gets full access, which an earlier
+    /// download may have taken away. Other users lose the access that `final_mode` denies them, or
+    /// they could read the entries until the directory is complete.
     pub(super) fn prepare_for_entries(&self, final_mode: u32) -> io::Result<()> {
         let mode = fs::fstat(&self.0)?.st_mode;
         let prepared = super::without_excess_access(mode, final_mode) | 0o700;
@@ -105,7 +105,8 @@ pub struct LocalEntry {
 }
 
 impl LocalEntry {
-    /// Returns the entry that the user has chosen, following the links in the directories of `path`.
+    /// Returns the entry that the user has chosen, following the links in the directories of
+    /// `path`.
     pub fn at(path: &Path) -> io::Result<Self> {
         let parent = path.parent().filter(|parent| *parent != Path::new(""));
         let fd = fs::open(
@@ -184,7 +185,8 @@ impl LocalEntry {
     }
 
     /// Returns whether the entry is a regular file with the size and modification time of `attr`.
-    /// Fails for a directory, which the caller could not replace after it has written the file.
+    /// Fails for a directory, because the caller could not rename the downloaded file over it, and
+    /// should fail before downloading.
     pub(super) fn is_up_to_date(&self, attr: &Attr) -> io::Result<bool> {
         let stat = match fs::statat(&self.parent.0, &self.name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(false),
@@ -198,9 +200,9 @@ impl LocalEntry {
         }
     }
 
-    /// Calls `change` with a path in `/proc` that leads to this inode, even if it is a symbolic link.
-    /// chmod(2) and setxattr(2) have no variant that takes a directory descriptor and follows no link,
-    /// and opening a pipe or a device for their `f` variants would have side effects.
+    /// Calls `change` with a path in `/proc` that leads to this inode, even if it is a symbolic
+    /// link. chmod(2) and setxattr(2) have no variant that takes a directory descriptor and follows
+    /// no link, and opening a pipe or a device for their `f` variants would have side effects.
     fn with_proc_path(&self, change: impl FnOnce(&str) -> Result<(), Errno>) -> io::Result<()> {
         let inode = self.open(OFlags::PATH, 0)?;
         Ok(change(&format!("/proc/self/fd/{}", inode.as_raw_fd()))?)
@@ -232,8 +234,9 @@ impl PartialFile {
         &self.file
     }
 
-    /// Returns a closure that calls `finish`, syncs the file and gives it its name. The caller keeps
-    /// `self`, so that the file is removed even if the download is interrupted during a long fsync.
+    /// Returns a closure that calls `finish`, syncs the file and gives it its name. The caller
+    /// keeps `self`, so that the file is removed even if the download is interrupted during a long
+    /// fsync.
     pub(super) fn publication<F: FnOnce(&File) -> io::Result<()>>(
         &self,
         finish: F,
@@ -243,7 +246,8 @@ impl PartialFile {
         let to = self.destination.clone();
         move || {
             finish(&file)?;
-            // After a power loss, a file whose size and time match must also have its content.
+            // Sync before the rename. A later download skips a file whose size and modification
+            // time match, so after a power loss such a file must also have its content.
             file.sync_all()?;
             Ok(fs::renameat(
                 &from.parent.0,
@@ -277,8 +281,8 @@ pub enum LocalInode<'a> {
 }
 
 impl LocalInode<'_> {
-    /// Removes the ACLs that a new inode has inherited from its directory. They grant nothing while its
-    /// mode is private, but would grant other users access once it has its final mode.
+    /// Removes the ACLs that a new inode has inherited from its directory. They grant nothing while
+    /// its mode is private, but would grant other users access once it has its final mode.
     pub fn remove_acls(self) -> io::Result<()> {
         for name in ["system.posix_acl_default", "system.posix_acl_access"] {
             let unless_absent = |result| match result {
@@ -322,8 +326,8 @@ impl LocalAttributes<'_> {
             LocalInode::Directory(directory) => InodeHandle::Open(&directory.0),
             LocalInode::Symlink(entry) | LocalInode::Node(entry) => InodeHandle::Named(entry),
         };
-        // The order matters: a new owner clears the set-id bits and file capabilities, and an access
-        // ACL changes the mode.
+        // The order matters: a new owner clears the set-id bits and file capabilities, and an
+        // access ACL changes the mode.
         let mut result = self
             .owner
             .map_or(Ok(()), |(uid, gid)| handle.set_owner(uid, gid));
@@ -443,8 +447,8 @@ mod tests {
         assert!(root.open_below(b"link/below").is_err());
         assert!(link.create_file().is_err());
 
-        // As if another user had replaced a new pipe with the link. Whether this fails depends on the
-        // kernel and the user.
+        // As if another user had replaced a new pipe with the link. Whether this fails depends on
+        // the kernel and the user.
         let attributes = LocalAttributes {
             owner: Some((1234, u32::MAX)),
             mode: Some(0o777),

@@ -52,7 +52,8 @@ pub(super) struct ManifestHeader {
     /// Path in the cluster, with non-ASCII bytes escaped.
     remote: String,
     cluster_id: String,
-    /// The only credential that can use the capabilities of the chunks.
+    /// The only credential that can use the chunks' capabilities, which are the signed tokens
+    /// needed to commit them.
     credential: String,
     chunk_size: u32,
 }
@@ -60,7 +61,8 @@ pub(super) struct ManifestHeader {
 /// A stored chunk. Ids are hexadecimal for readability.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ManifestEntry {
-    /// The chunk stores the data of this window of the file, without its holes.
+    /// The chunk stores the data at offset `index * chunk_size` of the file, for up to one chunk
+    /// size and without holes.
     index: u64,
     upload_id: String,
     chunk_id: String,

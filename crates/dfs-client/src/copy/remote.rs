@@ -142,7 +142,8 @@ impl Destination {
         session: &Arc<Session>,
         mut commit: FileCommit,
     ) -> Result<Attr, Error> {
-        // Even a new file may have content, from a client that shares the reservation.
+        // Even a new file may have content, because another client may have created the same name
+        // concurrently and committed first.
         commit.replace = true;
         let mut reservation = None;
         if let Self::New(reserved, inode) = self {

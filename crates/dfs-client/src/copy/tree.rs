@@ -19,8 +19,8 @@ use crate::Error;
 const DIRECTORIES_PARALLEL: usize = 16;
 /// Total size of the copies in progress, in MiB.
 const IN_FLIGHT_MIB: usize = 64;
-/// The most that one copy counts towards [`IN_FLIGHT_MIB`]. A larger file is streamed through
-/// the client's memory budget.
+/// The maximum that one file counts towards [`IN_FLIGHT_MIB`], in MiB. A larger file is streamed,
+/// and the client's memory budget limits its buffers.
 const COPY_MIB_MAX: u64 = 16;
 
 /// Result of a tree copy.

@@ -1,10 +1,11 @@
 //! Resumable upload of a local file.
 //!
-//! The upload stores one chunk per window of the file and lists it in a manifest on the local disk.
-//! One commit at the end replaces the destination, so the cluster knows nothing about the file
-//! until then. Only the upload's pin keeps the chunks; after a crash they are orphans, which the
-//! leader deletes after a grace period. A resumed upload pins them again and reuses those that
-//! still exist.
+//! The file is divided into *windows* of the cluster's chunk size. The upload stores one chunk per
+//! window, and lists it in a *manifest* on the local disk. One commit at the end replaces the
+//! destination, so the cluster knows nothing about the file until then. Meanwhile only a *pin*,
+//! which the session reports to the leader, keeps the chunks from being garbage-collected. After a
+//! crash they are orphans, which the leader deletes after a grace period. A resumed upload pins
+//! them again and reuses those that still exist.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +47,7 @@ const CHUNKS_PER_RPC_MAX: usize = 1024;
 /// Maximum attempts when reused chunks disappear during the upload.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The policy for the manifest of an interrupted upload.
+/// What to do with the manifest (the local progress record) of an interrupted upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UploadMode {
     /// Ignores it and sends the whole file.
@@ -137,8 +138,8 @@ pub async fn upload(
         .chain([&Pin::Upload(upload_id)])
         .map(|pin| meta.sessions().pin(*pin))
         .collect();
-    // The previous chunks may be past their grace period. Until the leader knows their pins, it
-    // could delete a chunk that has just been found.
+    // The previous chunks may be past their grace period. Report their pins before checking that
+    // they exist, or the leader could delete a chunk right after the check.
     meta.report_pins(&previous_pins).await?;
 
     let upload = FileUpload {
@@ -238,7 +239,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
             self.source.check_unchanged().await?;
             let has_reused = windows.values().any(StoredWindow::is_reused);
             let attr = match self.commit(&windows).await {
-                // A previous run committed the chunks, and they have become pending deletes since.
+                // A previous run committed the reused chunks, and they have since lost their last
+                // reference and are being deleted.
                 Err(error) if error.code() == ErrorCode::InvalidArgument && has_reused => {
                     tracing::info!(%error, "cannot reuse the chunks of the previous upload");
                     windows.retain(|_, window| !window.is_reused());
@@ -246,9 +248,11 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
                 }
                 committed => committed?,
             };
-            // Such a deletion may also have finished between the last check and the commit.
+            // A deletion that was ordered before the pins may also have finished between the last
+            // check and the commit.
             if !self.recheck_reused(&mut windows).await? {
-                // The chunks of this run are committed now, and a chunk is listed only once.
+                // Upload everything again. This run's chunks are committed now, and a chunk cannot
+                // be listed as new in a second commit.
                 windows.clear();
                 continue;
             }
@@ -311,7 +315,7 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         Ok(())
     }
 
-    /// Makes the charge on the quota at least `bytes`.
+    /// Makes sure that at least `bytes` of quota are set aside for the commit.
     async fn charge_quota(&self, bytes: u64) -> Result<(), Error> {
         let pool = SpacePool {
             kind: SpaceKind::Bytes,
@@ -452,8 +456,8 @@ impl<P: Fn(u64, u64) + Send + Sync> FileUpload<'_, P> {
         Ok(chunks)
     }
 
-    /// Returns the indices of the chunks that node `id` has. A node that is unknown or unresponsive,
-    /// or that no longer accepts the capabilities, has none.
+    /// Returns the indices of the chunks that node `id` has. A node that is unknown or
+    /// unresponsive, or that no longer accepts the capabilities, has none.
     async fn present_on(&self, id: NodeId, chunks: &BTreeMap<u64, ChunkRef>) -> Vec<u64> {
         let expected: Vec<(&u64, &ChunkRef)> = chunks
             .iter()

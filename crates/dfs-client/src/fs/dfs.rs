@@ -34,7 +34,7 @@ use crate::{
 ///
 /// Paths start at the root of the cluster, with or without a leading `/`. A trailing `/` is
 /// ignored. New inodes belong to the effective user and group of this process. Access is limited by
-/// the credential: permission bits are enforced only if it maps identities.
+/// the credential: permission bits are enforced only if the credential maps user ids.
 ///
 /// # Errors
 /// Methods list the [codes](Error::code) that are specific to them. Every method can also fail
@@ -419,12 +419,12 @@ impl Dfs {
     /// including one at `path`.
     ///
     /// The removal is atomic and takes constant time, and the tree becomes one trash entry. With a
-    /// credential that is mapped to an identity, the tree is removed entry by entry instead, because
-    /// the permissions of every directory must be checked.
+    /// credential that maps user ids, the tree is removed entry by entry instead, because the
+    /// permissions of every directory must be checked.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's subvolume, or `NotEmpty` if
-    /// another client is adding entries.
+    /// `NotFound`, `NotDirectory`, `NotPermitted` if the tree contains an administrator's
+    /// subvolume, or `NotEmpty` if another client is adding entries.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path.as_ref();
         with_path("remove", path, async {
@@ -528,7 +528,8 @@ impl Dfs {
         .await
     }
 
-    /// Creates `link` as another name of `original`, which is not followed if it is a symbolic link.
+    /// Creates `link` as another name of `original`, which is not followed if it is a symbolic
+    /// link.
     ///
     /// # Errors
     /// `NotFound`, `AlreadyExists`, or `NotPermitted` if `original` is a directory.
@@ -551,8 +552,9 @@ impl Dfs {
     /// Restores the trash entry `id`, as listed by `dfsctl trash list`, as the new file `path`.
     ///
     /// # Errors
-    /// `NotFound` if the entry is not in the trash, `AlreadyExists`, or `PermissionDenied` if another user
-    /// may have redirected the former path.
+    /// `NotFound` if the entry is not in the trash, `AlreadyExists`, or `PermissionDenied` if the
+    /// file is restored to its former path, and another user may have replaced a directory on that
+    /// path.
     pub async fn restore_from_trash(
         &self,
         id: u64,
@@ -677,7 +679,8 @@ fn replacing() -> OpenOptions {
     options
 }
 
-/// Returns `path` without its leading slash, so that both spellings share an upload manifest.
+/// Returns `path` without its leading slash, so that `/a` and `a` use the same manifest, which is
+/// the local progress record of an upload.
 fn copy_path(path: &Path) -> &[u8] {
     let bytes = path.as_os_str().as_bytes();
     bytes.strip_prefix(b"/").unwrap_or(bytes)

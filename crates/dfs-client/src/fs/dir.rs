@@ -69,7 +69,8 @@ struct EntryPage {
 }
 
 impl ReadDir {
-    /// Lists the directory `ino`. Fetches the first page at once, to report an unreadable directory.
+    /// Lists the directory `ino`. Fetches the first page at once, to report an unreadable
+    /// directory.
     pub(super) async fn of_directory(
         client: &Client,
         ino: InodeId,
@@ -221,7 +222,7 @@ impl DirBuilder {
         self
     }
 
-    /// Sets the user and group id. The identity mapping of the credential takes precedence.
+    /// Sets the user and group id. If the credential maps user ids, that mapping takes precedence.
     pub fn owner(&mut self, uid: u32, gid: u32) -> &mut Self {
         self.owner = (uid, gid);
         self

@@ -1,7 +1,8 @@
 //! An open file with a cursor.
 //!
-//! An operation that a `poll_*` method cannot finish at once continues in a task. A stored future
-//! would stop when its caller is cancelled, possibly while it holds a lock of the [`ClusterFile`].
+//! An operation that a `poll_*` method cannot finish at once continues in a task. If the future
+//! were stored in the `File` instead, nothing would poll it after its caller is cancelled. It would
+//! then be stuck, possibly while it holds a lock of the [`ClusterFile`].
 
 use std::{
     fmt,
@@ -97,7 +98,8 @@ pub struct File {
     access: FileAccess,
     /// Offset of the next `AsyncRead` read or `AsyncWrite` write.
     position: u64,
-    /// Methods that take `&self` lock it to wait for an accepted write.
+    /// Methods that take `&self` lock this to wait for a write that `poll_write` has accepted but
+    /// not finished.
     state: Mutex<StreamState>,
 }
 
@@ -187,7 +189,7 @@ impl File {
         Err(Error::rejected(ErrorCode::NotPermitted, operation))
     }
 
-    /// Runs `work` after the accepted write, if there is one.
+    /// Runs `work` after any write that `poll_write` has accepted has finished.
     fn run<T>(
         &self,
         operation: &'static str,
@@ -241,7 +243,8 @@ impl File {
     /// only if the uploads fall behind.
     ///
     /// # Errors
-    /// `TooLarge`, `NoSpace`, `QuotaExceeded`, or `NotPermitted` if the file is not open for writing.
+    /// `TooLarge`, `NoSpace`, `QuotaExceeded`, or `NotPermitted` if the file is not open for
+    /// writing.
     ///
     /// # Examples
     /// ```
@@ -283,7 +286,8 @@ impl File {
         self.run("stat", metadata).await
     }
 
-    /// Makes the commits of other handles visible. Uncommitted changes stay on top of them.
+    /// Makes the commits of other handles visible. This handle's uncommitted changes are kept, and
+    /// override the new content where they overlap it.
     ///
     /// # Errors
     /// The deadline expired.
@@ -397,7 +401,8 @@ impl AsyncRead for File {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // A later poll with a larger buffer would take the empty result for the end of the file.
+        // Start no read for an empty buffer. If it stayed pending, a later poll with a larger
+        // buffer would take its empty result for the end of the file.
         if buf.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }

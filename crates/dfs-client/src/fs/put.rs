@@ -1,7 +1,8 @@
 //! Conditional writes.
 //!
-//! The checks in this module only save an upload. The state machine decides when it applies the
-//! commit with its precondition.
+//! The checks in this module only avoid uploading data for a write that is bound to fail. The
+//! condition is enforced by the metadata state machine, which evaluates the commit's precondition
+//! as it applies the commit.
 
 use std::path::Path;
 

@@ -17,7 +17,8 @@ const SYMLINKS_MAX: u32 = 40;
 /// Whether a [`Dfs`](super::Dfs) follows symbolic links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SymlinkPolicy {
-    /// Follow links wherever [`std::fs`] does. An absolute target starts at the root of the cluster.
+    /// Follow links wherever [`std::fs`] does. An absolute target starts at the root of the
+    /// cluster.
     #[default]
     Follow,
     /// Never follow a link. A path that leads through one fails with `NotDirectory`.
@@ -63,7 +64,8 @@ impl<'a> PathResolver<'a> {
         // The directories from below the root to the current one.
         let mut ancestors = Vec::new();
         let mut symlinks = 0;
-        // The inodes of the next components, last first. `None` if these have not been requested.
+        // The inodes of the next components, last first. `None` if they have not been looked up
+        // yet.
         let mut found: Option<Vec<Attr>> = None;
         loop {
             let parent = ancestors.last().copied().unwrap_or(InodeId::ROOT);

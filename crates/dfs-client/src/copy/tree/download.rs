@@ -58,8 +58,8 @@ pub async fn download_tree(
     Ok(download.ledger.stats())
 }
 
-/// Opens the target directory. If it is missing, creates it with its parents and gives it `mode`, plus
-/// full access for the owner.
+/// Opens the target directory. If it is missing, creates it with its parents and gives it `mode`,
+/// plus full access for the owner.
 fn create_root(path: &Path, mode: u32) -> io::Result<LocalDir> {
     if path.exists() {
         return LocalDir::open(path);
@@ -190,7 +190,8 @@ impl TreeDownload<'_> {
             FileKind::File => self.download_file(local, path, attr).await?,
             FileKind::Directory => {
                 let create = move || match local.create_directory() {
-                    // If the name is not a directory, its visit fails.
+                    // If the existing entry is not a directory, the error is reported when the walk
+                    // tries to open it.
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
                     result => result,
                 };

@@ -123,7 +123,8 @@ impl TreeVisitor for TreeUpload<'_> {
     type Error = Error;
     const DIRECTORIES_PARALLEL: usize = DIRECTORIES_PARALLEL;
 
-    /// Uploads the whole directory as one page, because a local listing cannot continue after a name.
+    /// Uploads the whole directory as one page, because a local listing cannot continue after a
+    /// name.
     async fn visit(
         &self,
         directory: &mut PendingDirectory,
@@ -166,8 +167,9 @@ impl TreeVisitor for TreeUpload<'_> {
 }
 
 impl TreeUpload<'_> {
-    /// Takes from other users the access to an existing directory that its source denies them. The
-    /// final mode is set only after the whole subtree, and they could read the new files until then.
+    /// Removes from an existing cluster directory the group and other permissions that the local
+    /// directory does not have. The final mode is set only after the whole subtree is uploaded, and
+    /// other users could read the new files until then.
     async fn revoke_excess_access(&self, directory: &PendingDirectory) -> Result<(), Error> {
         let Some(final_mode) = directory.attrs.mode else {
             return Ok(());
@@ -293,7 +295,8 @@ impl TreeUpload<'_> {
         file.extend(size).await?;
         source.check_unchanged().await?;
         let mut attrs = preserved_attrs(source.metadata());
-        // An existing file keeps its owner, whose rights the new content must not get.
+        // An existing file keeps its owner. If that is not the local file's owner, drop the set-id
+        // bits, or the new content would run with that user's rights.
         let owner = file.attr();
         if (owner.uid, owner.gid) != (source.metadata().uid(), source.metadata().gid()) {
             attrs.mode = attrs.mode.map(|mode| mode & !SET_ID_BITS);

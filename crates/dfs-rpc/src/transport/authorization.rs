@@ -30,7 +30,6 @@ use crate::{
     multiplex,
     security::{AuthenticationError, Caller, ConnectionCutoff, Credentials, audit},
     stall_timeout::TrafficCounter,
-    stream::error_response,
 };
 
 /// Bytes per client credential of the messages that are being received, and of those that a service
@@ -150,7 +149,7 @@ where
                 let box_body: BoxBodyFn<B> = hold_charge;
                 Either::Left(self.inner.call(request).map_ok(box_body))
             }
-            Err(error) => Either::Right(ready(Ok(error_response(error)))),
+            Err(error) => Either::Right(ready(Ok(Status::from(error).into_http()))),
         }
     }
 }

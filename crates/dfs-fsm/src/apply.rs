@@ -31,7 +31,7 @@ use crate::{
     operations::{
         admin, attr, backup, batch, chunks, cluster, commit, compact, entries, erasure, expiry,
         garbage, mirror, mirror_target, node, references, rename, restore, safe_mode,
-        subvolume_change, trash,
+        subvolume_command, trash,
     },
     query::{
         access::{AccessChecker, ReachCache},
@@ -218,7 +218,7 @@ fn apply_command(state: &mut CoreState, now_ns: i64, command: &Command) -> Apply
         Command::SetTrashRetentionNs(retention) => state.trash_mut().set_retention(*retention)?,
         Command::DropTrash(list) => return Ok(trash::drop_entries(state, &list.inodes())),
         Command::ExpireFiles(command) => return Ok(expiry::expire(state, now_ns, command)),
-        Command::Subvolume(command) => return subvolume_change::apply(state, now_ns, command),
+        Command::Subvolume(command) => return subvolume_command::apply(state, now_ns, command),
         Command::Mirror(command) => return mirror::apply(state, now_ns, command),
 
         // Sessions

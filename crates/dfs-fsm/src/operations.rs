@@ -23,6 +23,7 @@ pub(crate) mod rename;
 pub(crate) mod restore;
 pub(crate) mod safe_mode;
 mod stream_writer;
-pub(crate) mod subvolume_change;
+mod subvolume_change;
+pub(crate) mod subvolume_command;
 mod suspension;
 pub(crate) mod trash;

@@ -12,6 +12,7 @@ mod event;
 mod event_field;
 pub(crate) mod event_text;
 mod extent;
+mod file_kind;
 pub(crate) mod garbage;
 mod header;
 mod inode;

@@ -1,18 +1,14 @@
-//! Applies [`Command::Subvolume`](crate::Command::Subvolume): creates, configures and removes
-//! subvolumes and their snapshots.
+//! Creates and removes subvolumes and their snapshots, and sets their policies, for the commands of
+//! administrators, lifecycle rules and mirrors.
 
-use dfs_proto::{
-    convert::subvolume::snapshot_period,
-    v1::{self, log_subvolume::Change},
-};
+use dfs_proto::v1;
 use dfs_types::{
     ErrorCode, InodeId, SnapshotId, SubvolumeId, name,
     subvolume::{SNAPSHOT_DIRECTORY, SnapshotPeriod, SubvolumePolicy},
 };
 
-use super::{conversion, lifecycle_rule, reclaim};
+use super::conversion;
 use crate::{
-    command::{ApplyResult, CommandReply, validation::known},
     components::optional_snapshot,
     core_state::CoreState,
     error::{ApplyError, MirrorError},
@@ -35,75 +31,7 @@ const SUBVOLUME_DEPTH_MAX: usize = 8;
 /// the inode numbers of a deleted snapshot are not reused soon.
 const SNAPSHOTS_MAX: usize = SnapshotId::SLOTS as usize / 2;
 
-pub(crate) fn apply(state: &mut CoreState, now_ns: i64, command: &v1::LogSubvolume) -> ApplyResult {
-    let id = SubvolumeId(command.id);
-    match *known(command.change.as_ref(), "subvolume change")? {
-        Change::Create(root) => {
-            let id = create(state, now_ns, InodeId(root))?;
-            return Ok(CommandReply::Subvolume { id });
-        }
-        Change::Convert(_) => {
-            if existing(state, id)?.is_converting() {
-                conversion::step(state, id)?;
-            }
-        }
-        Change::Remove(_) => {
-            if let Some(subvolume) = state.subvolumes().get(id)
-                && state.subvolumes().has_snapshots(id)
-            {
-                let path = path::display(state, subvolume.root);
-                return Err(ApplyError::SubvolumeHasSnapshots { path });
-            }
-            if let Some(Subvolume { root, .. }) = state.subvolumes().get(id)
-                && state.mirrors().contains(*root)
-            {
-                let path = path::display(state, *root);
-                let source = MirrorError::InUse;
-                return Err(ApplyError::Mirror { path, source });
-            }
-            // The parent takes over the files, so it must take over the suspension of their expiry
-            // too. Otherwise they would expire without an administrator's confirmation. This
-            // happens when a part of a backup is restored, which goes through a temporary
-            // subvolume. Before feature version 4, no expiry is ever suspended.
-            if state.subvolumes().is_expiry_suspended(id) {
-                let parent = existing(state, id)?.parent;
-                state.subvolumes_mut().suspend_own_expiry(parent);
-            }
-            remove(state, id);
-        }
-        Change::SetQuota(quota) => {
-            converted(state, id)?;
-            state.subvolumes_mut().set_quota(id, quota.into());
-        }
-        Change::SetPolicy(ref policy) => replace_policy(state, id, policy)?,
-        Change::SetPolicyAndResumeExpiry(ref policy) => {
-            replace_policy(state, id, policy)?;
-            state.subvolumes_mut().resume_expiry(id);
-        }
-        Change::SetSchedule(schedule) => {
-            converted(state, id)?;
-            state.subvolumes_mut().set_schedule(id, schedule.into());
-        }
-        Change::CreateSnapshot(ref snapshot) => {
-            let new = NewSnapshot {
-                name: &snapshot.name,
-                created_ns: now_ns,
-                period: snapshot_period(snapshot.period)?,
-                token: snapshot.token,
-                origin: SnapshotOrigin::Local,
-            };
-            let id = create_snapshot(state, now_ns, id, &new)?;
-            return Ok(CommandReply::Snapshot { id });
-        }
-        Change::DeleteSnapshot(snapshot) => delete_snapshot(state, now_ns, SnapshotId(snapshot))?,
-        Change::Reclaim(_) => reclaim::step(state)?,
-        Change::CreateForRule(ref directory) => lifecycle_rule::create(state, now_ns, directory)?,
-        Change::SetRule(after_s) => lifecycle_rule::set(state, id, after_s)?,
-    }
-    Ok(CommandReply::Done)
-}
-
-fn existing(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
+pub(super) fn existing(state: &CoreState, id: SubvolumeId) -> Result<&Subvolume, ApplyError> {
     state
         .subvolumes()
         .get(id)
@@ -220,7 +148,7 @@ pub(super) fn remove(state: &mut CoreState, id: SubvolumeId) {
     state.invalidate_entry(root, SNAPSHOT_DIRECTORY);
 }
 
-fn replace_policy(
+pub(super) fn replace_policy(
     state: &mut CoreState,
     id: SubvolumeId,
     policy: &v1::SubvolumePolicy,

@@ -7,7 +7,7 @@
 use dfs_types::{FileKind, InodeId};
 use prost::Message;
 
-use super::inode::{decode_kind, encode_kind};
+use super::file_kind::{decode_kind, encode_kind};
 use crate::kv::{Key, KeyBuffer, TableId, TableSchema, TableValue};
 
 /// (directory, name) -> inode. Versioned.

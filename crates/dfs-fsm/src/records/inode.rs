@@ -13,6 +13,7 @@ use super::{
     claim::DirectoryWriter,
     dentry::DentryKey,
     extent::ExtentMapId,
+    file_kind::{decode_kind, encode_kind},
     time::{observed_ctime, seconds},
     wire::{
         FieldValue::{LengthDelimited, Varint},
@@ -25,16 +26,6 @@ use crate::{
     limits::{EXTENT_METADATA_BYTES, INODE_METADATA_BYTES, LINK_METADATA_BYTES},
 };
 
-/// The position of a kind is its stored number.
-const STORED_KINDS: [FileKind; 7] = [
-    FileKind::File,
-    FileKind::Directory,
-    FileKind::Symlink,
-    FileKind::Fifo,
-    FileKind::Socket,
-    FileKind::CharDevice,
-    FileKind::BlockDevice,
-];
 /// The set-group-id permission bit.
 pub(crate) const S_ISGID: u32 = 0o2000;
 
@@ -400,15 +391,6 @@ struct StoredInode {
     rdev: u32,
     #[prost(message, optional, tag = "18")]
     writer: Option<DirectoryWriter>,
-}
-
-pub(super) fn encode_kind(kind: FileKind) -> u32 {
-    let position = STORED_KINDS.iter().position(|stored| *stored == kind);
-    position.expect("all kinds are listed") as u32
-}
-
-pub(super) fn decode_kind(stored: u32) -> Option<FileKind> {
-    STORED_KINDS.get(stored as usize).copied()
 }
 
 impl TableValue for Inode {

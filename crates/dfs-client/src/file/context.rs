@@ -1,18 +1,28 @@
 //! What the open files of one client share.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
+use bytes::Bytes;
+use dfs_types::{ChunkRef, ErrorCode};
+use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
 
 use super::registry::FileRegistry;
 use crate::{
+    Error,
     base::budget::ClientMemory,
-    connection::meta_client::MetaClient,
+    connection::meta_client::{MetaClient, Retry},
     data::{
         read::{ChunkLocator, ChunkReader, ReadAhead, ReadAheadPool},
         write::ChunkWriter,
     },
 };
+
+/// Pause before a step that has missed its deadline is repeated.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The memory budget, and the open files that use it. Clones are shared, also between clients.
 #[derive(Clone)]
@@ -87,6 +97,31 @@ impl FileContext {
 
     pub(crate) fn writer(&self) -> &ChunkWriter {
         &self.writer
+    }
+
+    /// Reads all of `chunk` into one buffer.
+    pub(super) async fn read_chunk(&self, chunk: &ChunkRef) -> Result<Bytes, Error> {
+        let pieces = self.reader().read(chunk, 0, chunk.length as usize).await?;
+        Ok(pieces.concat().into())
+    }
+
+    /// Repeats `attempt` after every timeout or retryable error, for as long as the client retries
+    /// requests with [`Retry::Forever`].
+    pub(super) async fn retry_forever<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        loop {
+            match attempt().await {
+                Err(error)
+                    if (error.code().is_retryable() || error.code() == ErrorCode::TimedOut)
+                        && self.meta.keeps_retrying(Retry::Forever) =>
+                {
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     pub(crate) fn enable_salvage(&self) {

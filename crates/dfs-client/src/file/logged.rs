@@ -65,7 +65,7 @@ impl LoggedCommit {
 
     /// Returns the current session, waiting through an outage of any length.
     pub(crate) async fn current_session(context: &FileContext) -> Result<Arc<Session>, Error> {
-        resubmit::retry_forever(context, || context.meta().session()).await
+        context.retry_forever(|| context.meta().session()).await
     }
 
     /// Returns the commit, or why the file has failed.

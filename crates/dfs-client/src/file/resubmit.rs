@@ -7,18 +7,17 @@
 //! The chunks are also stored again if the removal of a storage node has left one of them with less than
 //! a write quorum. The session still protects that commit, so it needs no precondition.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use dfs_types::{
-    ChunkRef, ErrorCode, SubvolumeId,
+    ErrorCode, SubvolumeId,
     commit::{CommitPrecondition, Edit, FileCommit, NewLink},
 };
 use tokio::time::sleep;
 
 use super::{
     changes::SealedChunk,
-    context::FileContext,
+    context::{FileContext, RETRY_DELAY},
     state::OpenFileState,
     transaction::{Cleanup, SpacePolicy, UploadGroup},
 };
@@ -28,9 +27,6 @@ use crate::{
     data::write::{CommitProgress, Committed, send_commits},
     state::session::Session,
 };
-
-/// Pause before a step that has missed its deadline is repeated.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// What is known about a commit that the expiry of its session has interrupted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -171,39 +167,14 @@ pub(super) async fn store_again(
     commit: &mut FileCommit,
     subvolume: SubvolumeId,
 ) -> Result<Arc<UploadGroup>, Error> {
-    let session = retry_forever(context, || context.meta().session()).await?;
+    let session = context.retry_forever(|| context.meta().session()).await?;
     let uploads = UploadGroup::new(context, session, commit.ino);
     uploads.set_space_policy(SpacePolicy::Retry);
     for (index, chunk) in (0..).zip(&mut commit.chunks) {
-        let data = retry_forever(context, || read_chunk(context, chunk)).await?;
+        let data = context.retry_forever(|| context.read_chunk(chunk)).await?;
         let stored = uploads.upload(SealedChunk { index, data }, subvolume).await;
         *chunk = stored.ok_or(Error::ChangesDiscarded { ino: commit.ino })??;
     }
     uploads.set_cleanup(Cleanup::None);
     Ok(uploads)
-}
-
-pub(super) async fn read_chunk(context: &FileContext, chunk: &ChunkRef) -> Result<Bytes, Error> {
-    let pieces = context
-        .reader()
-        .read(chunk, 0, chunk.length as usize)
-        .await?;
-    Ok(pieces.concat().into())
-}
-
-pub(super) async fn retry_forever<T, F: Future<Output = Result<T, Error>>>(
-    context: &FileContext,
-    attempt: impl Fn() -> F,
-) -> Result<T, Error> {
-    loop {
-        match attempt().await {
-            Err(error)
-                if (error.code().is_retryable() || error.code() == ErrorCode::TimedOut)
-                    && context.meta().keeps_retrying(Retry::Forever) =>
-            {
-                sleep(RETRY_DELAY).await;
-            }
-            result => return result,
-        }
-    }
 }

@@ -22,7 +22,6 @@ use dfs_types::{
 use super::{
     changes::{DirtyChunk, SealedChunk},
     context::FileContext,
-    resubmit::{read_chunk, retry_forever},
     transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup},
 };
 use crate::{
@@ -120,7 +119,7 @@ impl SalvagedWrites {
 
     async fn run(mut self) -> Result<(), Error> {
         let meta = self.context.meta().clone();
-        let (_, id) = retry_forever(&self.context, || meta.allocate_inode()).await?;
+        let (_, id) = self.context.retry_forever(|| meta.allocate_inode()).await?;
         let mut inode = self.trash_inode(id).await?;
         let mut lost_bytes = 0;
         while !self.chunks.is_empty() {
@@ -162,7 +161,7 @@ impl SalvagedWrites {
         });
         let operation = "mark the trash entry as complete";
         loop {
-            let session = retry_forever(&self.context, || meta.session()).await?;
+            let session = self.context.retry_forever(|| meta.session()).await?;
             let removed = meta.mutate_in_session(&session, Retry::Forever, operation, op.clone());
             match removed.await {
                 Err(_) if session.is_lost() && meta.keeps_retrying(Retry::Forever) => {}
@@ -234,7 +233,7 @@ impl SalvagedWrites {
         let context = &self.context;
         let meta = context.meta();
         loop {
-            let session = retry_forever(context, || meta.session()).await?;
+            let session = context.retry_forever(|| meta.session()).await?;
             let copies = UploadGroup::new(context, session.clone(), id);
             copies.set_space_policy(SpacePolicy::AwaitGrant);
             let mut commit = FileCommit::new(id);
@@ -309,7 +308,7 @@ impl SalvagedWrites {
                 return Ok(Some((ChunkRef::clone(stored), &chunk.uploads)));
             }
             DirtyChunk::Uploaded(stored) => {
-                match retry_forever(context, || read_chunk(context, stored)).await {
+                match context.retry_forever(|| context.read_chunk(stored)).await {
                     Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => {
                         return Ok(None);
                     }

@@ -10,9 +10,9 @@ use dfs_process::{
     metrics::{self, RpcMetricsLayer},
 };
 use dfs_proto::v1::DeregisterNodeRequest;
-use dfs_rpc::leader::{EndpointError, LeaderClient, LeaderOptions};
 use dfs_rpc::{
     backoff::BackoffPolicy,
+    leader::{EndpointError, LeaderClient, LeaderOptions},
     refresh,
     security::{Credentials, CredentialsError, Dialer},
     server::Router,
@@ -26,7 +26,8 @@ use tracing::Instrument as _;
 
 use crate::{
     config::Config,
-    engine::{self, VolumeLimits},
+    engine,
+    engine::VolumeLimits,
     io_queue::DiskKind,
     node::{ChunkTransferOptions, StorageNode},
     parallel,
@@ -35,9 +36,12 @@ use crate::{
         startup_ping,
         timeline::TimelineWitness,
     },
-    scrub::{self, Scrubber},
-    service::{self, short_circuit::DescriptorServer, uncommitted, write_path::WritePath},
-    tasks::{self, file_count, quarantine, segments, verify, volume_monitor},
+    scrub,
+    scrub::Scrubber,
+    service,
+    service::{short_circuit::DescriptorServer, write_path::WritePath},
+    tasks,
+    tasks::{connections, file_count, quarantine, segments, verify, volume_monitor},
     volume::{
         ReadVerification, Volume,
         dir::VolumeDirError,
@@ -273,14 +277,14 @@ impl StorageServer {
         volume_monitor::start(&node, uuid, config.probe_interval.0);
         segments::start(&node);
         file_count::start(&node);
-        service::replicate_batch::start(&node);
+        connections::start(&node);
         let limits = quarantine::QuarantineLimits {
             retention: config.quarantine_retention.0,
             bytes: config.quarantine_size.0,
         };
         let writes = Arc::new(WritePath::new(node.clone()));
         quarantine::start(&writes, &meta, limits);
-        uncommitted::start(&writes, &meta);
+        writes.start_crediting(&meta);
         let timeline = TimelineWitness::start(&node, saved_position);
         let heartbeat = HeartbeatTask::new(
             writes.clone(),

@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 mod control;
+mod data_batch;
 pub(crate) mod decode;
 pub(crate) mod framed;
 pub(crate) mod get;
@@ -20,7 +21,7 @@ pub mod replicate;
 pub(crate) mod replicate_batch;
 mod salvage;
 pub(crate) mod short_circuit;
-pub(crate) mod uncommitted;
+mod uncommitted;
 mod validate;
 pub(crate) mod write_path;
 

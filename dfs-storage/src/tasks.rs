@@ -4,6 +4,7 @@
 //! All queues are bounded. The leader repeats commands that were dropped.
 
 mod compact;
+pub(crate) mod connections;
 pub(crate) mod delete;
 pub(crate) mod derivation;
 pub(crate) mod disk_balance;

@@ -23,8 +23,8 @@ use dfs_proto::{
     status::RpcError,
     v1::{IoClass, PutChunkHeader},
 };
-use dfs_rpc::memory_budget::{MemoryBudget, MemoryPermit, WeakPermit};
 use dfs_rpc::{
+    memory_budget::{MemoryBudget, MemoryPermit, WeakPermit},
     stall_timeout::{StallTimeout, TrafficCounter},
     stream::{BodySender, ChunkStreamReader, StreamItem},
     transport::FramedConnection,
@@ -36,7 +36,10 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::inflight_writes::WriteGuard;
+use super::{
+    data_batch::{BATCH_BYTES, Batch, batch_bytes},
+    inflight_writes::WriteGuard,
+};
 use crate::{
     budget::WAIT_LIMIT,
     engine::{ChunkInfo, EngineError, SpaceClass, WholeChunk, WriteOutcome},
@@ -45,9 +48,6 @@ use crate::{
     volume::{ChunkWriter, UnsyncedChunk, commit_group::GroupCommit},
 };
 
-/// Target batch size: large enough to amortize a thread switch, and small enough that replication
-/// starts before the node that the client sends to has received half of the chunk.
-pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Size below which pieces are coalesced. This bounds the per-piece overhead that a sender can
 /// cause.
 const SMALL_PIECE_BYTES: usize = 4 << 10;
@@ -80,19 +80,6 @@ pub(super) const CHUNK_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Maximum bytes of other chunks that may arrive on the connection between two pieces of a chunk.
 const INTERLEAVED_BYTES_MAX: u64 = 64 << 20;
-
-/// Consecutive pieces of a chunk.
-pub(super) type Batch = Vec<Bytes>;
-
-/// Returns a queue capacity at which sending the batches of a chunk of `length` bytes never blocks.
-pub(crate) fn queue_length(length: u32) -> usize {
-    length as usize / BATCH_BYTES + 2
-}
-
-/// Returns the number of bytes in a batch.
-pub(crate) fn batch_bytes(batch: &[Bytes]) -> usize {
-    batch.iter().map(Bytes::len).sum()
-}
 
 /// Coalesces pieces into batches.
 #[derive(Debug, Default)]
@@ -524,6 +511,7 @@ mod tests {
     use dfs_rpc::stream;
 
     use super::*;
+    use crate::service::data_batch::queue_length;
 
     fn body_of(pieces: Vec<Vec<u8>>) -> ChunkStreamReader<PutChunkHeader> {
         let (mut sender, body) = stream::body(2 * pieces.len() + 2);

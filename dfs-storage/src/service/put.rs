@@ -58,10 +58,13 @@ use tonic::body::Body;
 
 use super::{
     access::{PendingAcknowledgement, Requester},
+    data_batch::{Batch, queue_length},
     group_commit::CommitQueue,
     inflight_writes::WriteGuard,
-    ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, queue_length},
-    replicate::{self, ReceiverTimeouts},
+    ingest,
+    ingest::{ChunkReceiver, SlowSenderLimiter},
+    replicate,
+    replicate::ReceiverTimeouts,
     replicate_batch,
     uncommitted::ChargeGuard,
     validate,

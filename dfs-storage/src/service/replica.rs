@@ -48,7 +48,9 @@ use tonic::body::Body;
 
 use super::{
     access::PendingAcknowledgement,
-    ingest::{self, Batch, ChunkReceiver, SlowSenderLimiter, batch_bytes},
+    data_batch::{BATCH_BYTES, Batch, batch_bytes},
+    ingest,
+    ingest::{ChunkReceiver, SlowSenderLimiter},
     replicate::QUEUED_HEADER,
     validate,
     write_path::WritePath,
@@ -69,8 +71,7 @@ const ACK_TIME: Duration = Duration::from_secs(1);
 const QUEUED_BATCHES_MAX: usize = 8;
 /// Maximum memory per replica: the write in progress, the queued batches and the batch being
 /// received.
-const REPLICA_BYTES_MAX: usize =
-    ingest::WRITE_BYTES_MAX + (QUEUED_BATCHES_MAX + 2) * ingest::BATCH_BYTES;
+const REPLICA_BYTES_MAX: usize = ingest::WRITE_BYTES_MAX + (QUEUED_BATCHES_MAX + 2) * BATCH_BYTES;
 /// The stall timeout for a sending node, as a multiple of that for clients.
 const SENDER_STALL_FACTOR: u32 = 12;
 /// Capacity of the response queue: enough for all acks of a 64 MiB chunk on a fast link, so that

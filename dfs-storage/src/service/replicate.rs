@@ -34,8 +34,8 @@ use dfs_proto::{
     status::RpcError,
     v1::{IoClass, PutChunkHeader, ReplicateChunkResponse},
 };
-use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
+    memory_budget::MemoryBudget,
     stream::{self, BodySender, MessageReader},
     transport::Channel,
 };
@@ -49,7 +49,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::ingest::batch_bytes;
+use super::data_batch::batch_bytes;
 use crate::engine::ChunkInfo;
 
 /// gRPC path of the call.

@@ -24,29 +24,13 @@ use dfs_rpc::{
 };
 use dfs_types::{ClusterId, ErrorCode, NodeId};
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::sleep};
+use tokio::sync::oneshot;
 
 use super::replicate::{self, ReceiverTimeouts};
-use crate::{engine::ChunkInfo, node::StorageNode};
+use crate::engine::ChunkInfo;
 
 /// Maximum number of connections to one node, and so of concurrent requests.
 const CONNECTIONS_MAX: usize = 8;
-/// Interval at which unused connections are closed.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Starts the job that closes unused connections.
-pub(crate) fn start(node: &Arc<StorageNode>) {
-    let swept = node.clone();
-    let span = tracing::error_span!("connections");
-    node.tasks().spawn_job(span, async move {
-        loop {
-            sleep(SWEEP_INTERVAL).await;
-            for class in [IoClass::Client, IoClass::Background] {
-                swept.replicator(class).close_unused();
-            }
-        }
-    });
-}
 
 /// Returns the request that stores `chunks` on `target`.
 pub(crate) fn request(
@@ -146,7 +130,8 @@ impl BatchReplicator {
         peer
     }
 
-    fn close_unused(&self) {
+    /// Closes the unused connections, and forgets the nodes that have no connection or request left.
+    pub(crate) fn close_unused(&self) {
         self.peers.lock().retain(|_, peer| {
             peer.connections.close_unused();
             Arc::strong_count(peer) > 1 || peer.connections.has_idle_connection()

@@ -34,8 +34,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::write_path::WritePath;
-use crate::engine::ChunkInfo;
+use super::inflight_writes::InflightWrites;
+use crate::{engine::ChunkInfo, node::StorageNode};
 
 /// Maximum number of charges per subvolume, which bounds their memory. To enforce it, each chunk is
 /// charged at least the limit divided by this number.
@@ -167,15 +167,41 @@ impl UncommittedUploads {
         }
     }
 
+    /// Credits charges in rounds, and never returns. `inflight` has the writes of `node`.
+    pub(super) async fn credit_forever(
+        &self,
+        node: &Arc<StorageNode>,
+        inflight: &InflightWrites,
+        meta: &LeaderClient,
+    ) {
+        loop {
+            self.round_due.notified().await;
+            let started = Instant::now();
+            let pause = match self.settle(node, inflight, meta).await {
+                Ok(()) => started.elapsed() * PAUSE_FACTOR,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot find out which uploads are committed");
+                    Duration::ZERO
+                }
+            };
+            sleep(pause.max(PAUSE_MIN)).await;
+        }
+    }
+
     /// Runs one round: examines every charge whose request has ended, and credits those whose
     /// chunks have been committed or deleted.
-    async fn settle(&self, writes: &WritePath, meta: &LeaderClient) -> Result<(), RpcError> {
+    async fn settle(
+        &self,
+        node: &Arc<StorageNode>,
+        inflight: &InflightWrites,
+        meta: &LeaderClient,
+    ) -> Result<(), RpcError> {
         let count = self.state.lock().ended.len();
         for start in (0..count).step_by(BATCH_CHUNKS) {
             let length = BATCH_CHUNKS.min(count - start);
             // Only this task removes charges, so the batch stays at the front.
             let batch: Vec<_> = self.state.lock().ended.range(..length).copied().collect();
-            let uncommitted = uncommitted_among(writes, meta, &batch).await?;
+            let uncommitted = uncommitted_among(node, inflight, meta, &batch).await?;
             let mut state = self.state.lock();
             state.ended.drain(..length);
             for charge in batch {
@@ -199,37 +225,14 @@ impl Drop for ChargeGuard {
     }
 }
 
-/// Starts the task that credits charges.
-pub(crate) fn start(writes: &Arc<WritePath>, meta: &Arc<LeaderClient>) {
-    let span = tracing::error_span!("uncommitted");
-    let task = run(Arc::clone(writes), Arc::clone(meta));
-    writes.node().tasks().spawn_job(span, task);
-}
-
-async fn run(writes: Arc<WritePath>, meta: Arc<LeaderClient>) {
-    let uploads = writes.uncommitted();
-    loop {
-        uploads.round_due.notified().await;
-        let started = Instant::now();
-        let pause = match uploads.settle(&writes, &meta).await {
-            Ok(()) => started.elapsed() * PAUSE_FACTOR,
-            Err(error) => {
-                tracing::debug!(%error, "cannot find out which uploads are committed");
-                Duration::ZERO
-            }
-        };
-        sleep(pause.max(PAUSE_MIN)).await;
-    }
-}
-
 /// Returns the chunks of `charges` that are on this node or being written, and that the metadata
 /// does not account for.
 async fn uncommitted_among(
-    writes: &WritePath,
+    node: &Arc<StorageNode>,
+    inflight: &InflightWrites,
     meta: &LeaderClient,
     charges: &[Charge],
 ) -> Result<HashSet<ChunkId>, RpcError> {
-    let node = Arc::clone(writes.node());
     let me = node.member()?.node.0;
     let ids = charges
         .iter()
@@ -253,9 +256,10 @@ async fn uncommitted_among(
         .iter()
         .filter(|charge| !committed.contains(&(charge.chunk.as_bytes(), charge.length)))
         .map(|charge| charge.chunk)
-        .partition(|chunk| writes.inflight().contains(*chunk));
-    let stored = writes.node().with_volumes(move |_| {
-        let is_stored = |chunk: &ChunkId| !matches!(node.stat_chunk(*chunk), Ok(None));
+        .partition(|chunk| inflight.contains(*chunk));
+    let holder = Arc::clone(node);
+    let stored = node.with_volumes(move |_| {
+        let is_stored = |chunk: &ChunkId| !matches!(holder.stat_chunk(*chunk), Ok(None));
         Ok(finished.into_iter().filter(is_stored).collect::<Vec<_>>())
     });
     uncommitted.extend(stored.await?);

@@ -7,6 +7,7 @@ use dfs_proto::{
     status::RpcError,
     v1::{HeartbeatRequest, IoClass, UploadLimit},
 };
+use dfs_rpc::leader::LeaderClient;
 
 use super::{
     group_commit::CommitQueue,
@@ -36,16 +37,25 @@ impl WritePath {
         }
     }
 
+    /// Starts the task that credits the charges of uploads that have been committed or deleted.
+    pub(crate) fn start_crediting(self: &Arc<Self>, meta: &Arc<LeaderClient>) {
+        let writes = Arc::clone(self);
+        let meta = Arc::clone(meta);
+        let span = tracing::error_span!("uncommitted");
+        self.node.tasks().spawn_job(span, async move {
+            let uploads = &writes.uncommitted;
+            uploads
+                .credit_forever(&writes.node, &writes.inflight, &meta)
+                .await;
+        });
+    }
+
     pub(crate) fn node(&self) -> &Arc<StorageNode> {
         &self.node
     }
 
     pub(super) fn inflight(&self) -> &Arc<InflightWrites> {
         &self.inflight
-    }
-
-    pub(super) fn uncommitted(&self) -> &Arc<UncommittedUploads> {
-        &self.uncommitted
     }
 
     pub(super) fn commits(&self, class: IoClass) -> &Arc<CommitQueue> {

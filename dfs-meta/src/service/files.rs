@@ -2,6 +2,7 @@
 
 pub(crate) mod commits;
 pub(crate) mod disk_usage;
+pub(crate) mod error;
 pub(crate) mod layouts;
 pub(crate) mod listing;
 pub(crate) mod mutation;

@@ -54,10 +54,7 @@ use super::{
         spec::{CompactionPhase, CompactionSpec, JobKind, JobSpec},
         table::Job,
     },
-    placement::{
-        ChunkAllocator,
-        policy::{Candidate, PlacementRules, place},
-    },
+    placement::{ChunkAllocator, candidate::Candidate, policy::place, rules::PlacementRules},
     redundancy::RedundancyMonitor,
     replicas::ReplicaTracker,
 };

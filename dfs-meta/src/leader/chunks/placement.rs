@@ -4,9 +4,11 @@
 //! into *candidates*, and applies the rules in `policy` to them. The planners of repairs and moves
 //! use the same candidates.
 
+pub(crate) mod candidate;
 mod choice;
 mod index;
 pub(crate) mod policy;
+pub(crate) mod rules;
 pub(crate) mod usable_space;
 
 use std::{sync::Arc, time::Instant};
@@ -21,8 +23,7 @@ use rand::{SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 
 use self::{
-    index::PlacementIndex,
-    policy::{Candidate, OutstandingBytes, PlacementRules},
+    candidate::Candidate, index::PlacementIndex, policy::OutstandingBytes, rules::PlacementRules,
 };
 use super::gc::status::GcStatus;
 use crate::leader::{

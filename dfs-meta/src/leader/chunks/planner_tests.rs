@@ -20,7 +20,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
     jobs::table::JobTable,
-    placement::policy::{Candidate, PlacementRules, place},
+    placement::{candidate::Candidate, policy::place, rules::PlacementRules},
     rebalance::{
         placement_audit::Topology,
         planner::{ClusterUsage, NodeUsage, ReplicaMove, destination},

@@ -43,7 +43,7 @@ use self::{
 };
 use super::{
     jobs::{JobDispatcher, spec::JobKind, table::Job, throughput::Throughput},
-    placement::{ChunkAllocator, policy as placement, policy::Candidate},
+    placement::{ChunkAllocator, candidate::Candidate, policy as placement},
     redundancy::{ClassReport, RedundancyMonitor, RedundancyReport, replication_factors},
     repair::RepairScheduler,
     stripes::{StripeManager, domains::DomainLimits},

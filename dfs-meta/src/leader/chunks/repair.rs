@@ -31,7 +31,7 @@ use super::{
         table::{Job, JobOutcome, JobTable},
         throughput::RunSummary,
     },
-    placement::{ChunkAllocator, policy::Candidate},
+    placement::{ChunkAllocator, candidate::Candidate},
     redundancy::{RedundancyMonitor, RedundancyReport},
     replicas::ReplicaTracker,
 };

@@ -7,7 +7,7 @@ use dfs_fsm::{Command, MetaState};
 use dfs_proto::{status::RpcError, v1};
 use dfs_types::{NodeId, SubvolumeId, node::NodeState};
 
-use super::placement::policy::Candidate;
+use super::placement::candidate::Candidate;
 use crate::leader::{
     Leader, LeaderError, LeaderSettings, error::nodes_in_service, nodes::classes::PolicyChange,
 };

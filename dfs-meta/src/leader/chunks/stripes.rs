@@ -50,7 +50,8 @@ use dfs_types::{
 use parking_lot::Mutex;
 
 use self::{
-    planner::{StripePlanner, TaskObstacle, check_topology},
+    domains::check_topology,
+    planner::{StripePlanner, TaskObstacle},
     survey::{ChunkGrouping, SETTLE_TIME_S, StripeSurvey, StripeTask},
 };
 use super::{

@@ -43,7 +43,7 @@ use super::{
         JobDispatcher,
         spec::{JobKind, JobSpec, TrimSpec},
     },
-    placement::{ChunkAllocator, policy::Candidate},
+    placement::{ChunkAllocator, candidate::Candidate},
     redundancy::RedundancyMonitor,
 };
 use crate::{

@@ -10,6 +10,7 @@
 //! leader neither grants nor refuses a name.
 
 mod history;
+pub mod mutation_id;
 mod name_locks;
 mod recovery;
 mod sticky;

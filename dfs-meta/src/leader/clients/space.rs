@@ -32,7 +32,7 @@ pub(crate) use self::ledger::{GrowthSource, Shortage, SpaceLimit};
 use super::reservations::ReservationManager;
 use crate::leader::{
     LeaderError,
-    chunks::placement::{ChunkAllocator, policy::Candidate},
+    chunks::placement::{ChunkAllocator, candidate::Candidate},
     term::LeaderTerm,
 };
 

@@ -24,9 +24,9 @@ use dfs_types::{
 use crate::leader::{
     Leader, LeaderError, LeaderSettings,
     chunks::{
-        placement::policy::Candidate,
+        placement::candidate::Candidate,
         redundancy::ClassReport,
-        stripes::planner::{check_topology, restrict_to},
+        stripes::domains::{check_topology, restrict_to},
     },
 };
 
@@ -339,7 +339,7 @@ pub(crate) fn notify_changed(leader: &Leader) {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::leader::chunks::placement::policy::{PlacementRules, place};
+    use crate::leader::chunks::placement::{policy::place, rules::PlacementRules};
 
     /// Parses nodes with 1000 bytes each, written as `class:host` or `class:host:rack`.
     pub(in crate::leader) fn nodes(text: &str) -> Vec<Candidate> {

@@ -27,7 +27,7 @@ use super::classes;
 use crate::leader::{
     Leader, LeaderError,
     chunks::{
-        placement::{policy as placement, policy::Candidate},
+        placement::{candidate::Candidate, policy as placement},
         redundancy::{NodeImpact, RemovalEffect, nodes_relied_on},
         stripes::domains::DomainLimits,
     },

@@ -9,7 +9,11 @@ use dfs_types::{SubvolumeId, erasure::ErasurePolicy, units::HumanDuration};
 
 use crate::{
     leader::chunks::{jobs::spec::JobKind, stripes, stripes::policy},
-    service::{MetaService, security::audit_trail, subvolumes::management::display_path},
+    service::{
+        MetaService,
+        security::audit_trail,
+        subvolumes::management::{display_path, effective_erasure_policy},
+    },
 };
 
 pub(crate) async fn handle_set_erasure(
@@ -62,19 +66,10 @@ pub(crate) async fn handle_erasure_status(
         .meter(JobKind::Encoding)
         .rate(Instant::now());
     Ok(v1::ErasureStatusResponse {
-        policy: Some(effective_policy(&state, SubvolumeId::NONE)),
+        policy: Some(effective_erasure_policy(&state, SubvolumeId::NONE)),
         totals: Some(stripes::totals(&state)),
         pending: pending.unwrap_or_default(),
         bytes_per_s: rate.bytes_per_s,
         now_ns,
     })
-}
-
-/// Returns the erasure coding settings that apply to a subvolume, with inherited values filled in.
-pub(crate) fn effective_policy(state: &MetaState, id: SubvolumeId) -> v1::ErasurePolicy {
-    let policy = ErasurePolicy {
-        mode: Some(state.chunks().erasure_scheme_of(id).into()),
-        after_s: Some(state.chunks().erasure_after_s(id)),
-    };
-    policy.into()
 }

@@ -25,7 +25,10 @@ use dfs_types::{
 use crate::{
     leader::{
         Leader,
-        clients::reservations::table::{Mutation, MutationId, denied_commit, explain_refusal},
+        clients::reservations::{
+            mutation_id::MutationId,
+            table::{Mutation, denied_commit, explain_refusal},
+        },
     },
     service::{
         MetaService, invalid,

@@ -7,7 +7,7 @@ use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::security::Caller;
 use dfs_types::{Attr, FileKind, InodeId, subvolume::Usage};
 
-use super::namespace::inode_error;
+use super::error::inode_error;
 use crate::{
     service::{MetaService, ResponseStream, clients::logged_changes, scan_stream},
     tree_walker::TreeWalker,

@@ -20,7 +20,7 @@ use dfs_types::{
     node::NodeState,
 };
 
-use super::namespace::inode_error;
+use super::error::inode_error;
 use crate::{
     leader::chunks::placement::{Allocation, AllocationRequest},
     service::{
@@ -433,9 +433,4 @@ pub(crate) fn sort_healthiest_first(state: &MetaState, replicas: &mut Replicas) 
         NodeState::Dead => 3,
         NodeState::Decommissioned => 4,
     });
-}
-
-/// Creates an error that names a path.
-pub(super) fn path_error(code: ErrorCode, path: &[u8]) -> RpcError {
-    RpcError::new(code, format!("\"{}\": {code}", path.escape_ascii()))
 }

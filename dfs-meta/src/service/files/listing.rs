@@ -18,7 +18,7 @@ use dfs_proto::{
 use dfs_rpc::security::Caller;
 use dfs_types::{Attr, ErrorCode, FileKind, InodeId, credential::SubtreePath, name::PATH_MAX};
 
-use super::layouts::path_error;
+use super::error::path_error;
 use crate::{
     leader::LeaderError,
     service::{

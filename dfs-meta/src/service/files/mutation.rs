@@ -30,8 +30,7 @@ use crate::{
         clients::{
             leases::RecalledChange,
             reservations::{
-                NameLockGuard, is_outcome_unknown,
-                table::{Mutation, MutationId},
+                NameLockGuard, is_outcome_unknown, mutation_id::MutationId, table::Mutation,
             },
             space::GrowthGuard,
         },

@@ -466,8 +466,3 @@ fn node_space(service: &MetaService, nodes: &[StorageNode]) -> Result<Vec<NodeSp
     });
     Ok(reported.collect())
 }
-
-/// Creates an error that names an inode.
-pub(crate) fn inode_error(code: ErrorCode, ino: InodeId) -> RpcError {
-    RpcError::new(code, format!("inode {ino}: {code}"))
-}

@@ -3,7 +3,7 @@
 use dfs_proto::{footprint::Footprint, status::RpcError};
 use dfs_types::ErrorCode;
 
-use crate::{leader::clients::reservations::table::MutationId, service::MetaService};
+use crate::{leader::clients::reservations::mutation_id::MutationId, service::MetaService};
 
 /// Rejects a mutation that adds metadata if only the reserve is free on the leader's disk, or on so
 /// many disks that no majority of the metadata nodes has room. A retry of a mutation that has been

@@ -17,7 +17,7 @@ use dfs_types::{
     credential::{Capability, Role},
 };
 
-use crate::{leader::clients::reservations::table::MutationId, service::MetaService};
+use crate::{leader::clients::reservations::mutation_id::MutationId, service::MetaService};
 
 /// Lifetime of the capabilities in a layout. An open file stays readable for this long without the
 /// leader, and also after its permissions have changed.

@@ -12,6 +12,7 @@ use dfs_rpc::security::Caller;
 use dfs_types::{
     InodeId, SubvolumeId,
     class::ClassPolicy,
+    erasure::ErasurePolicy,
     subvolume::{Expiry, Quota, SnapshotSchedule, SubvolumePolicy},
     units::HumanDuration,
 };
@@ -23,7 +24,7 @@ use crate::{
     },
     service::{
         MetaService,
-        files::{namespace::inode_error, trash::checked_retention_ns},
+        files::{error::inode_error, trash::checked_retention_ns},
         invalid,
         security::audit_trail,
     },
@@ -406,7 +407,7 @@ pub(crate) fn subvolume_to_wire(
         effective_replicas: state.chunks().replication_of(id),
         effective_write_quorum: state.chunks().write_quorum_in(id),
         effective_trash_retention_ns: state.namespace().trash_retention_of(id),
-        effective_erasure: Some(crate::service::admin::erasure::effective_policy(state, id)),
+        effective_erasure: Some(effective_erasure_policy(state, id)),
         effective_classes: Some(state.chunks().classes_of(id).into()),
         schedule: Some(subvolume.schedule.into()),
         snapshots: state.namespace().snapshots(id).count() as u64,
@@ -417,4 +418,13 @@ pub(crate) fn subvolume_to_wire(
             .filter(|_| subvolume.is_converting())
             .unwrap_or_default(),
     }
+}
+
+/// Returns the erasure coding settings that apply to a subvolume, with inherited values filled in.
+pub(crate) fn effective_erasure_policy(state: &MetaState, id: SubvolumeId) -> v1::ErasurePolicy {
+    let policy = ErasurePolicy {
+        mode: Some(state.chunks().erasure_scheme_of(id).into()),
+        after_s: Some(state.chunks().erasure_after_s(id)),
+    };
+    policy.into()
 }

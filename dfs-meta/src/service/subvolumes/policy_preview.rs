@@ -11,7 +11,7 @@ use dfs_types::{FileKind, InodeId, SubvolumeId, subvolume::SubvolumePolicy};
 use super::management::check_supported;
 use crate::{
     leader::{expiry::is_subject_to_expiry, nodes::classes::PolicyChange, whole_seconds},
-    service::{MetaService, ResponseStream, files::namespace::inode_error, scan_stream},
+    service::{MetaService, ResponseStream, files::error::inode_error, scan_stream},
     tree_walker::TreeCursor,
 };
 

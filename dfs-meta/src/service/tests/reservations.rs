@@ -17,7 +17,10 @@ use super::cluster::{TestClient, TestCluster, commit, commit_results, fast_setti
 use crate::{
     leader::{
         LeaderSettings,
-        clients::reservations::table::{CreateMode, Mutation, MutationId},
+        clients::reservations::{
+            mutation_id::MutationId,
+            table::{CreateMode, Mutation},
+        },
     },
     test_support::new_file,
 };

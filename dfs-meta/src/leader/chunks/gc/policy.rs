@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use dfs_types::{InodeId, node::NodeState};
 
-use crate::leader::chunks::placement::policy::{Candidate, has_hosts_for};
+use crate::leader::chunks::placement::{candidate::Candidate, policy::has_hosts_for};
 
 /// Conditions under which the leader may release an unlinked file.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 
 use rand::{Rng, seq::IndexedRandom};
 
-use super::policy::Candidate;
+use super::candidate::Candidate;
 
 /// The maximum weight of a disk, as a multiple of the average weight.
 const BIAS_MAX: f64 = 2.0;

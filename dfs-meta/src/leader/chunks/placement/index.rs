@@ -20,8 +20,9 @@ use dfs_types::{NodeId, layout::Replicas, node::NodeState};
 use rand::Rng;
 
 use super::{
+    candidate::Candidate,
     choice::{WeightedChoice, WeightedDisks, weight_cap},
-    policy::{Candidate, PlacementRules, PlacementScore, score},
+    rules::{PlacementRules, PlacementScore, score},
 };
 use crate::leader::LeaderError;
 

@@ -12,105 +12,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_types::{NodeId, class::StorageClass, layout::Replicas, node::NodeState};
+use dfs_types::{NodeId, layout::Replicas, node::NodeState};
 use rand::Rng;
 
 use super::{
+    candidate::Candidate,
     choice::{WeightedChoice, WeightedDisks},
     index::PlacementIndex,
+    rules::{PlacementRules, PlacementScore, TargetRules, score},
     usable_space::UsableSpace,
 };
-use crate::leader::{LeaderError, LeaderSettings};
+use crate::leader::LeaderError;
 
 /// The unit of [`PlacementScore::backlog`]: enough data for a hard disk to write efficiently in one
 /// batch with one sync.
 const BACKLOG_STEP_BYTES: u64 = 32 << 20;
-
-/// A storage node as input to placement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    /// Node id.
-    pub(crate) id: NodeId,
-    /// Health and admin state combined.
-    pub(crate) state: NodeState,
-    /// Whether the node is being drained: its replicas can be read, but do not count towards the
-    /// replication factor.
-    pub(crate) draining: bool,
-    /// Failure domain.
-    pub(crate) rack: String,
-    /// Host part of its address.
-    pub(crate) host: String,
-    /// Storage class; `None` for a node of release 0.2.0.
-    pub(crate) class: Option<StorageClass>,
-    /// Capacity in bytes.
-    pub(crate) capacity_bytes: u64,
-    /// Used bytes according to its last heartbeat.
-    pub(crate) used_bytes: u64,
-    /// Bytes placed on the node so recently that `used_bytes` may not include them.
-    pub(crate) outstanding_bytes: u64,
-    /// Number of disks that take writes.
-    pub(crate) disks: u32,
-    /// Waiting and running I/O jobs of these disks according to its last heartbeat.
-    pub(crate) queue_length: u32,
-    /// Whether it could not be reached recently, or is flapping.
-    pub(crate) recently_failed: bool,
-}
-
-impl Candidate {
-    /// Returns the number of failure domains shared with `other`: 1 for the same rack, plus 1 for
-    /// the same host.
-    pub(crate) fn shared_domains(&self, other: &Self) -> usize {
-        usize::from(self.rack == other.rack) + usize::from(self.host == other.host)
-    }
-
-    /// Returns whether a replica on this node is as well spread as one on `source`, given the
-    /// `others` that hold the chunk or its stripe.
-    pub(crate) fn spreads_as_well_as(&self, source: &Self, others: &[&Self]) -> bool {
-        let shared_domains =
-            |node: &Self| others.iter().map(|o| node.shared_domains(o)).sum::<usize>();
-        // Check the rack separately: a move must not go to a rack with more replicas, even if it
-        // takes the replica off a shared host.
-        let in_rack = |node: &Self| others.iter().filter(|o| o.rack == node.rack).count();
-        shared_domains(self) <= shared_domains(source) && in_rack(self) <= in_rack(source)
-    }
-
-    /// Returns whether the node has the class `wanted`, where `None` stands for any.
-    pub(crate) fn is_in(&self, wanted: Option<StorageClass>) -> bool {
-        wanted.is_none() || self.class == wanted
-    }
-
-    /// Returns whether the node is neither removed nor being drained.
-    pub(crate) fn is_staying(&self) -> bool {
-        self.state != NodeState::Decommissioned && !self.draining
-    }
-
-    /// Returns whether a replica of `bytes` fits without causing trash to be evicted.
-    pub(crate) fn has_headroom(&self, bytes: u64, settings: &LeaderSettings) -> bool {
-        self.has_space(bytes, self.headroom_bytes(settings))
-    }
-
-    /// Returns the bytes that background moves and copies must leave free on the node, so that they
-    /// do not cause trash to be evicted.
-    pub(crate) fn headroom_bytes(&self, settings: &LeaderSettings) -> u64 {
-        let headroom_bytes = self.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
-        settings.reserve_bytes.max(headroom_bytes)
-    }
-
-    /// Returns whether the node is dead or decommissioned, so that its replicas count as lost.
-    pub(crate) fn is_gone(&self) -> bool {
-        matches!(self.state, NodeState::Dead | NodeState::Decommissioned)
-    }
-
-    /// Returns whether a replica of `bytes` fits and leaves `reserve_bytes` free. Outstanding bytes
-    /// are ignored: they count a full chunk for each placement, which greatly overestimates small
-    /// files, and the node itself rejects what does not fit.
-    pub(crate) fn has_space(&self, bytes: u64, reserve_bytes: u64) -> bool {
-        self.capacity_bytes
-            .saturating_sub(self.used_bytes)
-            .saturating_sub(reserve_bytes)
-            >= bytes
-    }
-}
 
 /// Finds a candidate by id. `candidates` must be sorted by id.
 pub(crate) fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
@@ -118,26 +34,6 @@ pub(crate) fn find(candidates: &[Candidate], id: NodeId) -> Option<&Candidate> {
         .binary_search_by_key(&id, |candidate| candidate.id)
         .ok()
         .map(|at| &candidates[at])
-}
-
-/// Rank of a candidate for the next replica; the lowest score wins. The field order is the policy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PlacementScore {
-    /// Failure domains shared with the other replicas, see [`Candidate::shared_domains`].
-    pub(crate) shared_domains: usize,
-    /// Whether the node has another storage class than the chunk should be on.
-    pub(crate) off_class: bool,
-    /// Whether it is on another host than the writer, if the writer's host is preferred.
-    pub(crate) remote: bool,
-    /// Whether the node cannot take the replica right now. Failure domains and the class rank
-    /// higher, so a replica waits for a busy node that is better in either of these respects.
-    pub(crate) busy: bool,
-    /// Whether it could not be reached recently, or is flapping.
-    pub(crate) recently_failed: bool,
-    /// The bytes of copies that are queued for the node, per disk, in units of
-    /// `BACKLOG_STEP_BYTES`. If free space alone decided, the emptier nodes would get most repairs,
-    /// and would still be writing long after the disks of the other nodes have become idle.
-    pub(crate) backlog: u64,
 }
 
 /// When a node can accept another replica.
@@ -149,38 +45,6 @@ pub(crate) enum Availability {
     Soon,
     /// Not in the foreseeable future.
     No,
-}
-
-/// Requirements for placements.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PlacementRules<'a> {
-    /// Target number of replicas.
-    pub(crate) replication: usize,
-    /// Minimum number of replicas for a write to succeed.
-    pub(crate) write_quorum: usize,
-    /// Size of one replica in bytes.
-    pub(crate) chunk_bytes: u64,
-    /// Bytes that stay free on every node.
-    pub(crate) reserve_bytes: u64,
-    /// The storage class to prefer.
-    pub(crate) class: Option<StorageClass>,
-    /// Nodes that have just failed for the caller, to be avoided if possible.
-    pub(crate) avoid: &'a [NodeId],
-    /// Host to prefer for the first replica; empty for none.
-    pub(crate) local_host: &'a str,
-}
-
-/// Requirements for an additional replica of a chunk.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TargetRules {
-    /// Size of the replica in bytes.
-    pub(crate) bytes: u64,
-    /// Bytes that stay free on every node.
-    pub(crate) reserve_bytes: u64,
-    /// The storage class to prefer.
-    pub(crate) class: Option<StorageClass>,
-    /// Whether the hosts of the other replicas are excluded, and not only avoided.
-    pub(crate) needs_own_host: bool,
 }
 
 /// Returns whether the cluster has at least `replicas` hosts, counting those that are down.
@@ -344,23 +208,6 @@ pub(crate) fn choose_best<'a, K: Ord + Copy>(
     choice.draw(rng)
 }
 
-/// Scores `candidate`, given the other nodes that have or will have a replica.
-pub(crate) fn score<'a>(
-    candidate: &Candidate,
-    others: impl Iterator<Item = &'a Candidate>,
-    class: Option<StorageClass>,
-    local_host: &str,
-) -> PlacementScore {
-    PlacementScore {
-        remote: !local_host.is_empty() && candidate.host != local_host,
-        shared_domains: others.map(|other| candidate.shared_domains(other)).sum(),
-        off_class: !candidate.is_in(class),
-        busy: false,
-        recently_failed: candidate.recently_failed,
-        backlog: 0,
-    }
-}
-
 /// The time resolution of [`OutstandingBytes`]. Bytes may be forgotten up to this much earlier than
 /// the requested window implies.
 pub(crate) const BUCKET_TIME: Duration = Duration::from_secs(1);
@@ -415,7 +262,7 @@ impl<K: Ord> OutstandingBytes<K> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use dfs_types::ErrorCode;
+    use dfs_types::{ErrorCode, class::StorageClass};
     use proptest::prelude::*;
     use rand::{Rng, SeedableRng, rngs::StdRng};
 

@@ -10,8 +10,7 @@ use rand::Rng;
 
 use crate::leader::chunks::{
     placement::{
-        policy as placement,
-        policy::{Availability, Candidate, TargetRules},
+        candidate::Candidate, policy as placement, policy::Availability, rules::TargetRules,
     },
     stripes::domains::DomainLimits,
 };

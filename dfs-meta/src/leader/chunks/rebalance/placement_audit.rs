@@ -20,7 +20,7 @@ use std::{
 use dfs_types::{ChunkId, NodeId, SubvolumeId, class::StorageClass, node::NodeState};
 
 use super::planner::ClusterUsage;
-use crate::leader::chunks::placement::policy::Candidate;
+use crate::leader::chunks::placement::candidate::Candidate;
 
 /// Maximum number of misplaced chunks whose ids are kept. Further misplaced chunks are only
 /// counted, by a scan.

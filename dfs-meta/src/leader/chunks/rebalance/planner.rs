@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_types::{ChunkId, NodeId, class::StorageClass, node::NodeState};
 
-use crate::leader::chunks::placement::{policy as placement, policy::Candidate};
+use crate::leader::chunks::placement::{candidate::Candidate, policy as placement};
 
 /// Tolerated deviation from the mean utilization, in thousandths of the mean.
 const TOLERANCE_PER_MILLE: u128 = 100;

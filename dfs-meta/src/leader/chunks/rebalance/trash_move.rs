@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_types::{NodeId, class::StorageClass};
 
-use crate::leader::{LeaderSettings, chunks::placement::policy::Candidate};
+use crate::leader::{LeaderSettings, chunks::placement::candidate::Candidate};
 
 /// Trash is moved off a node while less than 1/N of the node's capacity is free. Moves are slower
 /// than writes, so they must begin well before new chunks overflow to another class.

@@ -25,8 +25,7 @@ use crate::leader::{
             table::JobTable,
         },
         placement::{
-            policy as placement,
-            policy::{Availability, Candidate, TargetRules},
+            candidate::Candidate, policy as placement, policy::Availability, rules::TargetRules,
         },
         stripes::domains::DomainLimits,
     },

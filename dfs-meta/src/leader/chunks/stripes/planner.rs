@@ -6,8 +6,6 @@
 //! members per rack and host. A stripe is created only on the storage class that its policy names.
 //! While the task waits for nodes of that class, its chunks keep their current redundancy.
 
-use std::collections::BTreeMap;
-
 use dfs_fsm::{MetaState, ReplicaClass};
 use dfs_types::{
     ChunkId, ChunkRef, NodeId, StripeId,
@@ -17,7 +15,6 @@ use dfs_types::{
     layout::Replicas,
     node::NodeState,
     redundancy::MemberNeed,
-    text::pluralize_with_verb,
 };
 use rand::Rng;
 
@@ -29,8 +26,8 @@ use crate::leader::{
             table::JobTable,
         },
         placement::{
-            policy as placement,
-            policy::{Availability, Candidate, TargetRules},
+            candidate::Candidate, policy as placement, policy::Availability, rules,
+            rules::TargetRules,
         },
         repair::planner::responsive,
     },
@@ -53,77 +50,6 @@ pub(super) enum TaskObstacle {
     /// The task's chunks have changed since the survey, or have other jobs.
     Outdated,
     NoSpace,
-}
-
-/// Returns the candidates as if only the nodes of `class` were in service. The other nodes are
-/// marked as dead rather than removed, so that their racks and hosts still count. Otherwise a class
-/// within a single rack would escape the limit on members per rack.
-pub(in crate::leader) fn restrict_to(
-    candidates: &[Candidate],
-    class: Option<StorageClass>,
-) -> Vec<Candidate> {
-    let mut candidates = candidates.to_vec();
-    for node in &mut candidates {
-        if !node.is_in(class) && node.state != NodeState::Decommissioned {
-            node.state = NodeState::Dead;
-        }
-    }
-    candidates
-}
-
-/// Checks that the nodes in service can hold a full stripe, whatever their free space.
-///
-/// # Errors
-/// The reason why they cannot.
-pub(in crate::leader) fn check_topology(
-    candidates: &[Candidate],
-    scheme: ErasureScheme,
-) -> Result<(), String> {
-    let width = scheme.width() as usize;
-    let in_service = || candidates.iter().filter(|c| c.state == NodeState::Alive);
-    let nodes = in_service().count();
-    if nodes < width {
-        return Err(format!(
-            "{scheme} needs {width} storage nodes, but {} in service",
-            pluralize_with_verb(nodes as u64, "node")
-        ));
-    }
-    let limits = DomainLimits::new(candidates, scheme);
-    let placeable = limits.placeable(candidates, width);
-    if placeable == width {
-        return Ok(());
-    }
-    let mut racks: BTreeMap<&str, usize> = BTreeMap::new();
-    in_service().for_each(|node| *racks.entry(&node.rack).or_default() += 1);
-    let in_racks: usize = racks
-        .values()
-        .map(|nodes| limits.per_rack().min(*nodes))
-        .sum();
-    let domain = if in_racks < width { "rack" } else { "host" };
-    Err(format!(
-        "{scheme} survives the loss of a {domain} only with at most {} of its {width} chunks in each, \
-         but the {domain}s then have room for {}",
-        scheme.parity(),
-        placeable
-    ))
-}
-
-/// Returns the maximum number of data chunks in a stripe that repacking can create on the nodes in
-/// service. Repacking combines the remaining chunks of partly deleted stripes into new stripes.
-///
-/// If nodes have died and too few are left for a full stripe, deleted data must still give its
-/// space back, so the stripes become shorter. That is not worthwhile while a node is expected to
-/// return, and the result is then 0.
-pub(super) fn data_count_max(candidates: &[Candidate], scheme: ErasureScheme) -> usize {
-    let width = scheme.width() as usize;
-    let placeable = DomainLimits::new(candidates, scheme).placeable(candidates, width);
-    let is_expected =
-        |node: &Candidate| matches!(node.state, NodeState::Suspect | NodeState::Maintenance);
-    if placeable < width && candidates.iter().any(is_expected) {
-        0
-    } else {
-        placeable.saturating_sub(scheme.parity() as usize)
-    }
 }
 
 /// The inputs of planning.
@@ -308,7 +234,7 @@ impl<'a> StripePlanner<'a> {
                     .filter(|node| is_holder(node) || has_space(node))
                     .filter(|node| !self.table.is_deleting(member.id, &[node.id]))
                     .map(|node| {
-                        let score = placement::score(node, chosen.iter().copied(), class, "");
+                        let score = rules::score(node, chosen.iter().copied(), class, "");
                         ((score.shared_domains, !is_holder(node), score), node)
                     });
                 let best = placement::choose_best(ranked, rng);

@@ -15,7 +15,7 @@ use dfs_types::{
     subvolume::SubvolumePolicy,
 };
 
-use super::planner::check_topology;
+use super::domains::check_topology;
 use crate::leader::{Leader, LeaderError, nodes::classes::PolicyChange};
 
 /// Checks that `policy` can replace the settings of `subvolume`, or those of the cluster for

@@ -29,9 +29,9 @@ use dfs_types::{
 };
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 
-use super::planner::{check_topology, data_count_max, restrict_to};
+use super::domains::{check_topology, data_count_max, restrict_to};
 use crate::leader::{
-    chunks::{placement::policy::Candidate, repair::planner::responsive},
+    chunks::{placement::candidate::Candidate, repair::planner::responsive},
     whole_seconds,
 };
 

@@ -18,7 +18,8 @@ use dfs_types::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use super::{
-    planner::{StripePlanner, check_topology},
+    domains::check_topology,
+    planner::StripePlanner,
     survey::{ChunkGrouping, StripeSurvey},
     totals, verification_of,
 };
@@ -26,7 +27,7 @@ use crate::{
     leader::{
         chunks::{
             jobs::{spec::StripePurpose, table::JobTable},
-            placement::policy::Candidate,
+            placement::candidate::Candidate,
             redundancy::tests::{FollowingReports, dependent_chunks, scan_classes},
         },
         settings::LeaderSettings,

@@ -12,7 +12,7 @@ use dfs_types::{
 
 use crate::leader::chunks::{
     jobs::spec::TrimSpec,
-    placement::{policy as placement, policy::Candidate},
+    placement::{candidate::Candidate, policy as placement},
     stripes::domains::DomainLimits,
 };
 

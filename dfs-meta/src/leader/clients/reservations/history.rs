@@ -11,7 +11,7 @@ use dfs_fsm::{ApplyError, MetaState};
 use dfs_types::{CredentialId, InodeId, SessionId};
 use lru::LruCache;
 
-use super::table::MutationId;
+use super::mutation_id::MutationId;
 
 /// Number of ended reservations, and of refused mutations, that are remembered for one credential.
 /// An ended reservation takes about 60 bytes, and a refused mutation up to 400.

@@ -76,6 +76,7 @@ use dfs_types::{
 
 use super::{
     history::DecisionHistory,
+    mutation_id::MutationId,
     name_locks::{LockMode, LockTarget, NameLockTable, NameLocks},
     recovery::{ReservationFate, ReservationRecovery},
     sticky::RemovingUser,
@@ -105,27 +106,6 @@ const DENIED_INODE: InodeId = InodeId(u64::MAX);
 
 /// An epoch that no claim on a directory has. The leader sets it to make a change of a batch fail.
 const BROKEN_CLAIM_EPOCH: u64 = 0;
-
-/// Identifies a mutation across retries.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct MutationId {
-    /// The session of the client.
-    pub session: SessionId,
-    /// Sequence number in the session.
-    pub seq: u64,
-}
-
-impl MutationId {
-    /// Returns whether the session has cached the outcome of the mutation.
-    ///
-    /// No check of the leader may reject such a request. It is a retry after a lost response, and its
-    /// client would take a change that has happened for one that has failed.
-    #[must_use]
-    pub fn is_applied(self, metadata: &MetaState) -> bool {
-        let session = metadata.cluster().session(self.session);
-        session.is_some_and(|session| session.has_outcome(self.seq))
-    }
-}
 
 /// The behavior of a create if the name is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

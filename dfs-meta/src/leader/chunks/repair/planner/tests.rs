@@ -14,9 +14,12 @@ use rand::{Rng as _, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::leader::{
-    chunks::jobs::{
-        spec::{JobSpec, TrimSpec},
-        table::{Job, JobOutcome},
+    chunks::{
+        jobs::{
+            spec::{JobSpec, TrimSpec},
+            table::{Job, JobOutcome},
+        },
+        placement::rules::PlacementRules,
     },
     nodes::classes,
     settings::RepairSettings,
@@ -976,7 +979,7 @@ impl Simulation {
             .for_each(|node| node.rack = rng.random_range(0..4).to_string());
         let chunks = (0..chunks)
             .map(|n| {
-                let rules = placement::PlacementRules {
+                let rules = PlacementRules {
                     replication: 3,
                     write_quorum: 2,
                     chunk_bytes: u64::from(LENGTH),

@@ -5,7 +5,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use heck::ToSnakeCase as _;
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FileDescriptorSet, field_descriptor_proto::Label,
 };
@@ -134,10 +133,9 @@ fn describe_schema(descriptors: &FileDescriptorSet) -> String {
     lines.join("\n").replace(".dfs.v1.", "")
 }
 
-/// Generates the impls of `UnaryRequest` and `StreamingRequest`, and the macro `for_each_meta_rpc`.
+/// Generates the impls of `UnaryRequest` and `StreamingRequest`.
 fn request_code(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Error> {
     let mut code = String::new();
-    let mut meta_rpcs = String::new();
     for service in descriptors.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
             // The methods of the Raft service share one request type.
@@ -157,20 +155,8 @@ fn request_code(descriptors: &FileDescriptorSet) -> Result<String, std::fmt::Err
                 "impl {kind}Request for {request} {{ type Response = {response}; \
                  const PATH: &'static str = {path:?}; }}"
             )?;
-            if service.name() != "StorageService" && !matches!(method.name(), "Join" | "CheckJoin")
-            {
-                let handler = format!("handle_{}", method.name().to_snake_case());
-                write!(meta_rpcs, "{} {request} => {handler};", kind.to_lowercase())?;
-            }
         }
     }
-    writeln!(
-        code,
-        "/// Invokes the macro `$apply` with a row like `unary v1::GetAttrRequest => handle_get_attr;`\n\
-         /// for each RPC of a metadata node, except for `Join`, `CheckJoin` and the Raft service.\n\
-         #[macro_export] macro_rules! for_each_meta_rpc {{ \
-         ($apply:ident) => {{ $apply! {{ {meta_rpcs} }} }} }}"
-    )?;
     Ok(code)
 }
 

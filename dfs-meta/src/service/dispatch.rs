@@ -25,18 +25,8 @@ use tonic::{
 };
 
 use super::{
-    MetaService,
-    admin::{
-        backup::*, drain::*, erasure::*, events::*, load::*, members::*, repair::*, replication::*,
-        safe_mode::*, scrub::*, status::*,
-    },
-    clients::{leases, leases::*, locks::*, reservations::*, session::*},
-    files::{disk_usage::*, layouts::*, listing::*, mutation::*, namespace::*, trash::*},
-    follower,
-    limits::response,
-    nodes::*,
-    security::{access_keys::*, credentials::*, join_check::*, management::*},
-    subvolumes::{bucket_lifecycle::*, management::*, mirrors::*, policy_preview::*, snapshots::*},
+    MetaService, admin, clients, files, follower, limits::response, nodes, security,
+    security::credentials::check_not_revoked, subvolumes,
 };
 use crate::leader;
 
@@ -107,13 +97,17 @@ async fn handle(
         let source = extensions.get::<SourceAddress>();
         let source = source.and_then(|source| Some(source.0?.ip()));
         let reply = match method.path {
-            v1::JoinRequest::PATH => call.unary(|request| handle_join(service, source, request))?,
-            _ => call.unary(|request| handle_check_join(service, source, request))?,
+            v1::JoinRequest::PATH => {
+                call.unary(|request| security::credentials::handle_join(service, source, request))?
+            }
+            _ => call.unary(|request| {
+                security::join_check::handle_check_join(service, source, request)
+            })?,
         };
         return Ok(Response::new(reply.await?));
     }
     let bounded = follower::admit(service, &metadata, method).await?;
-    let copy = bounded.or_else(|| leases::admit(service, &metadata));
+    let copy = bounded.or_else(|| clients::leases::admit(service, &metadata));
     // A long poll must not keep the headers, which are not charged to the caller.
     drop(metadata);
     let service = copy.as_ref().unwrap_or(service);
@@ -160,10 +154,10 @@ async fn run(
     result.map_err(|error| reject(&caller, method.name, error))
 }
 
-/// Defines `dispatch` from the RPCs of the `.proto` files. The handler of `GetAttr` is the function
-/// `handle_get_attr` in any of the modules that are imported above; without one, this does not compile.
+/// Defines `dispatch` from a table with one row for each RPC: whether its response is `unary` or
+/// `streaming`, its request type, and its handler.
 macro_rules! define_dispatch {
-    ($($kind:ident v1::$request:ident => $handler:ident;)+) => {
+    ($($kind:ident $request:ident => $handler:path;)+) => {
         /// Decodes the request, and returns the future of its handler.
         fn dispatch<'a>(
             service: &'a MetaService,
@@ -180,7 +174,106 @@ macro_rules! define_dispatch {
     };
 }
 
-dfs_proto::for_each_meta_rpc!(define_dispatch);
+// `Join` and `CheckJoin` have no caller to authenticate, so `handle` calls their handlers itself. The
+// test `every_rpc_has_a_handler_and_a_size_limit` fails if any other row is missing.
+define_dispatch! {
+    streaming BackupRequest => admin::backup::handle_backup;
+    unary FinishBackupRequest => admin::backup::handle_finish_backup;
+    unary ReleaseBackupsRequest => admin::backup::handle_release_backups;
+    unary ChangeNodeRequest => admin::drain::handle_change_node;
+    unary RebalanceRequest => admin::drain::handle_rebalance;
+    unary SetErasureRequest => admin::erasure::handle_set_erasure;
+    unary ErasureStatusRequest => admin::erasure::handle_erasure_status;
+    unary ListEventsRequest => admin::events::handle_list_events;
+    unary ReportLoadRequest => admin::load::handle_report_load;
+    unary GetLoadRequest => admin::load::handle_get_load;
+    streaming AddMetaNodeRequest => admin::members::handle_add_meta_node;
+    unary RemoveMetaNodeRequest => admin::members::handle_remove_meta_node;
+    unary TransferLeaderRequest => admin::members::handle_transfer_leader;
+    unary RepairStatusRequest => admin::repair::handle_repair_status;
+    unary RepairQueueRequest => admin::repair::handle_repair_queue;
+    unary RepairNowRequest => admin::repair::handle_repair_now;
+    unary SetRepairLimitsRequest => admin::repair::handle_set_repair_limits;
+    unary SetReplicationRequest => admin::replication::handle_set_replication;
+    unary SafeModeRequest => admin::safe_mode::handle_safe_mode;
+    unary DeleteOrphansRequest => admin::safe_mode::handle_delete_orphans;
+    unary ScrubStatusRequest => admin::scrub::handle_scrub_status;
+    unary ControlScrubRequest => admin::scrub::handle_control_scrub;
+    unary ClusterStatusRequest => admin::status::handle_cluster_status;
+    unary MetaStatusRequest => admin::status::handle_meta_status;
+    unary TriggerSnapshotRequest => admin::status::handle_trigger_snapshot;
+    unary FileUsersRequest => admin::status::handle_file_users;
+    unary FinishRestoreRequest => admin::status::handle_finish_restore;
+
+    unary RenewLeasesRequest => clients::leases::handle_renew_leases;
+    unary LockRequest => clients::locks::handle_lock;
+    unary ReserveNameRequest => clients::reservations::handle_reserve_name;
+    unary AbandonRequest => clients::reservations::handle_abandon;
+    unary OpenSessionRequest => clients::session::handle_open_session;
+    unary RenewSessionRequest => clients::session::handle_renew_session;
+    unary CloseSessionRequest => clients::session::handle_close_session;
+
+    streaming DiskUsageRequest => files::disk_usage::handle_disk_usage;
+    unary GetLayoutRequest => files::layouts::handle_get_layout;
+    unary GetLayoutsRequest => files::layouts::handle_get_layouts;
+    unary AllocateChunksRequest => files::layouts::handle_allocate_chunks;
+    unary GetChunkLocationsRequest => files::layouts::handle_get_chunk_locations;
+    unary ReportCorruptionRequest => files::layouts::handle_report_corruption;
+    unary ListFilesRequest => files::listing::handle_list_files;
+    unary MutateRequest => files::mutation::handle_mutate;
+    unary LookupRequest => files::namespace::handle_lookup;
+    unary LookupPathRequest => files::namespace::handle_lookup_path;
+    unary GetAttrRequest => files::namespace::handle_get_attr;
+    unary ReadDirRequest => files::namespace::handle_read_dir;
+    unary ReadLinkRequest => files::namespace::handle_read_link;
+    unary GetXattrRequest => files::namespace::handle_get_xattr;
+    unary ListXattrRequest => files::namespace::handle_list_xattr;
+    unary GetNamesRequest => files::namespace::handle_get_names;
+    unary StatFsRequest => files::namespace::handle_stat_fs;
+    unary ListTrashRequest => files::trash::handle_list_trash;
+    unary EmptyTrashRequest => files::trash::handle_empty_trash;
+    unary TrashRetentionRequest => files::trash::handle_trash_retention;
+
+    unary RegisterNodeRequest => nodes::handle_register_node;
+    unary DeregisterNodeRequest => nodes::handle_deregister_node;
+    unary NodeStartingRequest => nodes::handle_node_starting;
+    unary HeartbeatRequest => nodes::handle_heartbeat;
+    unary ReportRepairResultRequest => nodes::handle_report_repair_result;
+
+    unary GetAccessKeyRequest => security::access_keys::handle_get_access_key;
+    unary CertifyHostRequest => security::access_keys::handle_certify_host;
+    unary CreateAccessKeyRequest => security::access_keys::handle_create_access_key;
+    unary ListAccessKeysRequest => security::access_keys::handle_list_access_keys;
+    unary RefreshRequest => security::credentials::handle_refresh;
+    unary OpenRenewalWindowRequest => security::credentials::handle_open_renewal_window;
+    unary CreateTokenRequest => security::management::handle_create_token;
+    unary ListTokensRequest => security::management::handle_list_tokens;
+    unary RevokeTokenRequest => security::management::handle_revoke_token;
+    unary ListCredentialsRequest => security::management::handle_list_credentials;
+    unary RevokeCredentialRequest => security::management::handle_revoke_credential;
+    unary ListAuthoritiesRequest => security::management::handle_list_authorities;
+    unary AddAuthorityRequest => security::management::handle_add_authority;
+    unary RetireAuthoritiesRequest => security::management::handle_retire_authorities;
+    unary ListClientsRequest => security::management::handle_list_clients;
+    unary EvictClientRequest => security::management::handle_evict_client;
+
+    unary BucketLifecycleRequest => subvolumes::bucket_lifecycle::handle_bucket_lifecycle;
+    unary CreateSubvolumeRequest => subvolumes::management::handle_create_subvolume;
+    unary RemoveSubvolumeRequest => subvolumes::management::handle_remove_subvolume;
+    unary ListSubvolumesRequest => subvolumes::management::handle_list_subvolumes;
+    unary SetQuotaRequest => subvolumes::management::handle_set_quota;
+    unary SetPolicyRequest => subvolumes::management::handle_set_policy;
+    unary SetSnapshotScheduleRequest => subvolumes::management::handle_set_snapshot_schedule;
+    unary ReadStreamRequest => subvolumes::mirrors::handle_read_stream;
+    unary ChangeMirrorRequest => subvolumes::mirrors::handle_change_mirror;
+    unary GetMirrorCredentialsRequest => subvolumes::mirrors::handle_get_mirror_credentials;
+    unary GetMirrorTargetRequest => subvolumes::mirrors::handle_get_mirror_target;
+    streaming PreviewPolicyRequest => subvolumes::policy_preview::handle_preview_policy;
+    unary CreateSnapshotRequest => subvolumes::snapshots::handle_create_snapshot;
+    unary DeleteSnapshotRequest => subvolumes::snapshots::handle_delete_snapshot;
+    unary ListSnapshotsRequest => subvolumes::snapshots::handle_list_snapshots;
+    streaming DiffSnapshotsRequest => subvolumes::snapshots::handle_diff_snapshots;
+}
 
 /// Returns the caller of a request. The transport learns of a revocation only with this node's next
 /// refresh, so the replicated state is checked too.

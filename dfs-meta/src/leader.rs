@@ -5,39 +5,57 @@
 //! when the term ends, and the next leader rebuilds it from heartbeats and session renewals.
 //! Losing it costs time, never data. Whatever must survive a failover is proposed as a command.
 //!
+//! The module `nodes` has the components that track the storage nodes:
+//!
 //! | component | state | background task |
 //! |---|---|---|
 //! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
 //! | `admission` | timeline conflicts, refused registrations | |
 //! | `disk_history` | positions that the disks of storage nodes have saved | commits them |
+//! | `volumes` | volume status, scrub commands | |
+//! | `chunk_reports` | full chunk reports | |
+//! | `clocks` | the clock of each node | synchronizes this node's time with the median |
+//!
+//! The module `clients` has the components that keep the state of client sessions:
+//!
+//! | component | state | background task |
+//! |---|---|---|
 //! | `sessions` | renewal times, pins | expires sessions |
 //! | `locks` | file locks | clears the marks of sessions that no longer lock |
 //! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
 //! | `leases` | what clients cache, recalls, changes in progress, health of logs | |
-//! | `placement` | bytes recently placed on each node | |
 //! | `space` | space grants, growth of the mutations in progress | |
-//! | `volumes` | volume status, scrub commands | |
-//! | `chunk_reports` | full chunk reports | |
-//! | `jobs` | the jobs of all planners, with their limits and backoffs | |
+//!
+//! The module `chunks` has the components that place chunks and maintain their replicas:
+//!
+//! | component | state | background task |
+//! |---|---|---|
+//! | `placement` | bytes recently placed on each node | |
 //! | `replicas` | orphans, early losses, grace periods, replicas to verify | records, drops or deletes replicas |
+//! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
+//! | `jobs` | the jobs of all planners, with their limits and backoffs | |
 //! | `repair` | scan positions | expires jobs, plans repairs |
 //! | `rebalance` | moves, placement audit | plans moves, also between storage classes |
 //! | `trim` | scan position | plans trims |
 //! | `compaction` | recently written files | plans compactions |
 //! | `stripes` | the tasks of the last survey | plans the creation, repacking and removal of stripes |
 //! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
+//!
+//! The remaining components are modules directly below this one:
+//!
+//! | component | state | background task |
+//! |---|---|---|
 //! | `expiry` | the position of each pass | moves old files to the trash |
 //! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
 //! | `events` | unproposed events | proposes them |
 //! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
-//! | `clocks` | the clock of each node | synchronizes this node's time with the median |
-//! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
 //! | `load` | load of clients, directories and nodes, and its history | |
 //!
-//! `heartbeat`, `registration`, `node_admin`, `replication`, `classes` and `stats` have no state; they
-//! coordinate several components for one kind of request. One `housekeeping` task does the periodic
-//! work that needs neither the disk nor a proposal, such as dropping expired entries. The `handover`
-//! task gives up the leadership if most storage nodes cannot reach this node.
+//! `nodes::heartbeat`, `nodes::registration`, `nodes::node_admin`, `nodes::classes`,
+//! `chunks::replication` and `stats` have no state; they coordinate several components for one kind of
+//! request. One `housekeeping` task does the periodic work that needs neither the disk nor a proposal,
+//! such as dropping expired entries. The `handover` task gives up the leadership if most storage nodes
+//! cannot reach this node.
 //!
 //! # Concurrency
 //!

@@ -14,14 +14,14 @@
 //!
 //! [`RaftNode`] creates the components. Each owns its state and uses only those in earlier rows:
 //!
-//! | component | owns |
-//! |---|---|
-//! | `LocalNode` | settings, data directory, cluster id, whether this node may vote, and the trust in its history |
-//! | `Consensus` | the openraft instance and the published [`Leadership`] |
-//! | `Peers` | addresses of the other nodes, and connections to them |
-//! | `ReadLease` | quorum rounds, and the read lease that they renew |
-//! | `Proposer`, `StateReader` | the queue of commands and cluster time; the staleness of the state |
-//! | `MemberAdmin`, `Bootstrap` | membership changes; forming or joining a cluster |
+//! | component | module | owns |
+//! |---|---|---|
+//! | `LocalNode` | `local` | settings, data directory, cluster id, whether this node may vote, and the trust in its history |
+//! | `Consensus` | `consensus` | the openraft instance and the published [`Leadership`] |
+//! | `Peers` | `transport` | addresses of the other nodes, and connections to them |
+//! | `ReadLease` | `reads` | quorum rounds, and the read lease that they renew |
+//! | `Proposer`, `StateReader` | `log`, `reads` | the queue of commands and cluster time; the staleness of the state |
+//! | `MemberAdmin`, `Bootstrap` | `membership` | membership changes; forming or joining a cluster |
 
 mod consensus;
 mod error;

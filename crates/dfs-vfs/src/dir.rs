@@ -20,13 +20,12 @@ use futures::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use name_index::NameIndex;
-
+use self::name_index::NameIndex;
 use crate::{
     context::MountContext,
     error::Error,
+    file::open_inode::OpenInodes,
     handles::HandleTable,
-    open_inode::OpenInodes,
     scan::FilePrefetcher,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, NAMES_BYTES},
     types::{EntryReply, placeholder_attr},

@@ -38,26 +38,38 @@ use parking_lot::Mutex;
 use crate::{
     cancellation,
     context::MountContext,
-    descriptor::{Access, Descriptor, Origin, Syscall},
-    dir::{self, OpenDirs, ReaddirEntry},
-    directory_nodes::{self, DirectoryNode, DirectoryPositions},
+    dir,
+    dir::{OpenDirs, ReaddirEntry},
     error::Error,
-    file_state::{FileEvent, FileState},
+    file::{
+        descriptor::{Access, Descriptor, Origin, Syscall},
+        file_state::{FileEvent, FileState},
+        locks,
+        locks::{LockTable, LockWait},
+        open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
+    },
     handles::HandleTable,
-    kernel::KernelCache,
-    locks::{self, LockTable, LockWait},
-    numbering::InodeNumbering,
-    open_inode::{ContentChange, OpenInode, OpenInodes, StalledCommit},
-    permissions, procfs, recalls,
-    rename_race::RenameRaceDetector,
+    kernel::{
+        KernelCache,
+        heuristics::{
+            directory_nodes,
+            directory_nodes::{DirectoryNode, DirectoryPositions},
+            procfs,
+            rename_race::RenameRaceDetector,
+        },
+        numbering::InodeNumbering,
+    },
+    permissions, recalls,
     scan::{FilePrefetcher, Statahead},
     statfs::{RootAttr, StatfsCache},
-    takeover::{self, CheckpointEntry, CheckpointLog, CheckpointRecord},
+    takeover,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{
         AttrReply, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace, MountOptions,
         OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset, placeholder_attr,
     },
-    xattr::{self, Sha256Cache, XattrSetMode, is_stored_xattr},
+    xattr,
+    xattr::{Sha256Cache, XattrSetMode, is_stored_xattr},
 };
 
 /// Number of files remembered to avoid logging a rejected write repeatedly.
@@ -1628,7 +1640,7 @@ impl FileSystem {
     pub async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
         let open = self.handle(handle)?;
         let file = self.readable(handle, &open).await?;
-        crate::holes::seek(file, offset, target)
+        crate::file::holes::seek(file, offset, target)
             .boxed()
             .await?
             .ok_or(Error::SeekOutOfRange)

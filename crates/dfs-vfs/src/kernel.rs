@@ -14,6 +14,10 @@
 //! invalidated during the request, but that does not cover dentries, or inodes that it has yet to
 //! create. [`KernelLoans`] says when an invalidation of those is effective.
 
+pub(crate) mod heuristics;
+pub(crate) mod numbering;
+pub(crate) mod page_cache;
+
 use std::{
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
@@ -26,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    size_correction::{INVALIDATION_PAUSE, SizeCorrections},
+    kernel::heuristics::size_correction::{INVALIDATION_PAUSE, SizeCorrections},
     types::EntryReply,
 };
 

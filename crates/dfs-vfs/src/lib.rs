@@ -39,40 +39,26 @@
 pub mod cancellation;
 
 mod context;
-mod deferred;
-mod descriptor;
 mod dir;
-mod directory_nodes;
 mod error;
-mod file_state;
+mod file;
 mod filesystem;
-mod fresh_readers;
 mod handles;
-mod holes;
 mod kernel;
-mod locks;
-mod numbering;
-mod open_inode;
-mod page_cache;
 mod permissions;
-mod procfs;
 mod recalls;
-mod rename_race;
 mod scan;
-mod size_correction;
 mod statfs;
 mod takeover;
 mod types;
-mod uncommitted_names;
 mod xattr;
 
 pub use crate::{
     dir::ReaddirEntry,
     error::Error,
+    file::locks::LockWait,
     filesystem::FileSystem,
-    kernel::KernelCache,
-    locks::LockWait,
-    numbering::InodeNumbering,
+    kernel::{KernelCache, numbering::InodeNumbering},
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
         AttrReply, CacheMode, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace,

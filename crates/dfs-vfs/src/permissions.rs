@@ -15,7 +15,7 @@ use dfs_types::{
 
 use crate::{
     error::Error,
-    procfs,
+    kernel::heuristics::procfs,
     types::{Caller, OpenMode},
 };
 

@@ -8,7 +8,7 @@ use dfs_client::LeaseHolder;
 use dfs_lease::{LEASE_TERM, Recall};
 use tokio::time::timeout;
 
-use crate::{context::MountContext, open_inode::OpenInodes};
+use crate::{context::MountContext, file::open_inode::OpenInodes};
 
 /// Applies recalls forever.
 pub(crate) async fn serve(

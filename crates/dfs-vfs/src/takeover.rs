@@ -23,8 +23,8 @@ use dfs_os::record_file::{InheritedRecords, RECORD_BYTES, Record, RecordFile, Re
 use dfs_types::{Attr, InodeId, Timestamp, lock::LockClass};
 
 use crate::{
-    descriptor::Access,
     error::Error,
+    file::descriptor::Access,
     types::{FileSystemSpace, LockOwnerKey, placeholder_attr},
 };
 

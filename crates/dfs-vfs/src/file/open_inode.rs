@@ -31,20 +31,26 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
+use super::{
+    deferred::DeferredChanges,
+    descriptor::{Access, Descriptor, Syscall},
+    file_state::{FileAction, FileEvent, FileState, Remaining},
+    uncommitted_names::{Dentry, UncommittedNames},
+};
 use crate::{
     cancellation,
     context::MountContext,
-    deferred::DeferredChanges,
-    descriptor::{Access, Descriptor, Syscall},
     error::Error,
-    file_state::{FileAction, FileEvent, FileState, Remaining},
-    fresh_readers::FreshReaders,
-    kernel::NameState,
-    page_cache::{PageCacheTracker, SizeBounds},
-    size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
+    kernel::{
+        NameState,
+        heuristics::{
+            fresh_readers::FreshReaders,
+            size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
+        },
+        page_cache::{PageCacheTracker, SizeBounds},
+    },
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::{AttrReply, CacheMode, Caller, CommitStats, EntryReply, Visibility},
-    uncommitted_names::{Dentry, UncommittedNames},
 };
 
 /// How long getattr waits for a refresh before it uses the known attributes.

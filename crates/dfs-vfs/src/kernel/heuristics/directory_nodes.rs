@@ -25,7 +25,7 @@ use std::{
 use dfs_types::InodeId;
 use lru::LruCache;
 
-use crate::numbering::InodeNumbering;
+use crate::kernel::numbering::InodeNumbering;
 
 /// Number of directories whose position is remembered. The move of any other one is left to the kernel.
 const DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(1 << 17).expect("not zero");

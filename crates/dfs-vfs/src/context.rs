@@ -6,13 +6,18 @@ use dfs_types::{Attr, credential::AccessScope};
 use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::{error::Error, kernel::KernelState, types::MountOptions};
+use crate::{
+    error::Error,
+    kernel::{KernelState, heuristics::path_walks::PathWalkTracker, numbering::InodeNumbering},
+    types::MountOptions,
+};
 
 pub(crate) struct MountContext {
     client: Client,
     options: MountOptions,
     scope: AccessScope,
     kernel: KernelState,
+    path_walks: PathWalkTracker,
     stopped: CancellationToken,
 }
 
@@ -21,6 +26,7 @@ impl MountContext {
         Self {
             scope: client.options().credentials.credential().scope,
             kernel: KernelState::new(client.clone(), options.attr_timeout),
+            path_walks: PathWalkTracker::new(InodeNumbering::new(options.root)),
             client,
             options,
             stopped: CancellationToken::new(),
@@ -46,6 +52,10 @@ impl MountContext {
 
     pub(crate) fn kernel(&self) -> &KernelState {
         &self.kernel
+    }
+
+    pub(crate) fn path_walks(&self) -> &PathWalkTracker {
+        &self.path_walks
     }
 
     /// Runs `task` in the background until it ends or the mount stops.

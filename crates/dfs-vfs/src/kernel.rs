@@ -29,10 +29,8 @@ use dfs_types::{Attr, FileKind, InodeId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    kernel::heuristics::size_correction::{INVALIDATION_PAUSE, SizeCorrections},
-    types::EntryReply,
-};
+use self::heuristics::size_correction::{INVALIDATION_PAUSE, SizeCorrections};
+use crate::types::EntryReply;
 
 /// Maximum number of files that are invalidated in order to release the lease on their directory.
 const RELEASED_FILES_MAX: usize = 1024;

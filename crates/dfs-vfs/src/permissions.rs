@@ -8,7 +8,7 @@
 //! fails, and not a later `close`.
 
 use dfs_types::{
-    Attr, ErrorCode, FileKind, SetAttr,
+    Attr, ErrorCode, FileKind, InodeId, SetAttr,
     acl::{MAY_WRITE, PosixAcl},
     credential::{AccessScope, IdentityMapping},
 };
@@ -99,4 +99,12 @@ pub(crate) fn check_identity_allows_change(
     } else {
         Err(Error::DeniedByScope(ErrorCode::NotPermitted))
     }
+}
+
+/// Rejects a change of an inode in a snapshot that would not reach the leader at once.
+pub(crate) fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
+    if ino.is_snapshot() {
+        return Err(Error::ReadOnlySnapshot);
+    }
+    Ok(())
 }

@@ -6,7 +6,9 @@
 use std::{fmt::Write as _, num::NonZeroUsize, sync::Arc};
 
 use dfs_client::{Client, XattrMode};
-use dfs_types::{InodeId, XattrPresence, checksum::Sha256, xattr::VALUE_BYTES_MAX};
+use dfs_types::{
+    ErrorCode, InodeId, XattrPresence, acl::PosixAcl, checksum::Sha256, xattr::VALUE_BYTES_MAX,
+};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -81,6 +83,14 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
         .iter()
         .any(|prefix| name.starts_with(prefix));
     (is_in_namespace && !KERNEL_NAMES.contains(&name)) || XattrPresence::covers(name)
+}
+
+/// Parses the value of an attribute that holds a POSIX ACL.
+pub(crate) fn decode_acl(value: &[u8]) -> Result<PosixAcl, Error> {
+    PosixAcl::decode(value).map_err(|code| match code {
+        ErrorCode::NoSpace => Error::AclTooLarge,
+        _ => Error::InvalidArgument("access control list"),
+    })
 }
 
 /// An inode and a data version.

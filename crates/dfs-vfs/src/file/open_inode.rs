@@ -45,6 +45,7 @@ use crate::{
         NameState,
         heuristics::{
             fresh_readers::FreshReaders,
+            retried_calls::Attempt,
             size_correction::{INVALIDATION_PAUSE, SETTLE_TIME, ShortReadVerdict},
         },
         page_cache::{PageCacheTracker, SizeBounds},
@@ -187,6 +188,94 @@ impl OpenInodes {
         {
             inodes.remove(&ino);
         }
+    }
+
+    /// Returns the open inode of a regular file, with every commit of other mounts.
+    pub(crate) async fn fetch_inode(
+        self: &Arc<Self>,
+        ino: InodeId,
+    ) -> Result<Arc<OpenInode>, Error> {
+        let inode = match self.get(ino) {
+            Some(inode) => inode,
+            None => {
+                let file = self.mount.client().open_file(ino).boxed().await?;
+                let inode = self.register(&file, FileState::Clean);
+                // A concurrent call may have registered an older state first.
+                if inode.file().await?.update_attr(&file.attr()) {
+                    return Ok(inode);
+                }
+                inode
+            }
+        };
+        inode.ensure_current().await?;
+        Ok(inode)
+    }
+
+    /// Returns the file that this mount has created under `name` and not committed yet.
+    pub(crate) async fn uncommitted_file(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<Option<Arc<OpenInode>>, Error> {
+        let Some(ino) = self.uncommitted_names().get(dir, name) else {
+            return Ok(None);
+        };
+        let Some(inode) = self.get(ino).filter(|inode| inode.is_new()) else {
+            return Ok(None);
+        };
+        // Another mount may have committed the file, or renamed another file to its name.
+        match self
+            .mount
+            .client()
+            .lookup(dir, name)
+            .boxed()
+            .await
+            .map_err(Error::from)
+        {
+            Ok(_) => {
+                self.remove_uncommitted_name(ino);
+                Ok(None)
+            }
+            Err(error) if error.is_not_found() => Ok(Some(inode)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The content of a file that was never committed, which also holds its extended attributes.
+    pub(crate) async fn new_file(&self, ino: InodeId) -> Result<Option<ClusterFile>, Error> {
+        match self.get(ino).filter(|inode| inode.is_new()) {
+            Some(inode) => Ok(Some(inode.file().await?.clone())),
+            None => Ok(None),
+        }
+    }
+
+    /// Passes the attributes in the response to a mutation on to the open file, if there is one.
+    pub(crate) fn record_mutation(&self, attr: &Attr) {
+        if let Some(inode) = self.get(attr.ino) {
+            inode.merge_attr(attr.clone());
+        }
+    }
+
+    /// Fails with ESTALE for an unlinked file that is not open on this mount, so that the kernel
+    /// looks its name up again.
+    pub(crate) fn check_reachable(&self, attr: &Attr) -> Result<(), Error> {
+        if attr.nlink > 0 || attr.kind == FileKind::Directory {
+            return Ok(());
+        }
+        match self.get(attr.ino) {
+            Some(inode) if inode.handle_count() > 0 => Ok(()),
+            _ => Err(Error::Stale(attr.ino)),
+        }
+    }
+
+    /// Like [`Self::check_reachable`], but never fails the retry of a system call.
+    pub(crate) fn check_attempt(&self, attempt: Attempt, attr: &Attr) -> Result<(), Error> {
+        let Attempt::First { thread } = attempt else {
+            return Ok(());
+        };
+        self.check_reachable(attr).inspect_err(|_| {
+            self.mount.path_walks().expect_retry(thread, attr.ino);
+        })
     }
 
     /// Removes a file from the overlay of uncommitted names, and returns its directory and name.

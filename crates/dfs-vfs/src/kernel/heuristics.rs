@@ -1,7 +1,9 @@
 //! Everything that guesses what the kernel or the calling process is doing.
 
-pub(crate) mod directory_nodes;
+mod directory_nodes;
 pub(crate) mod fresh_readers;
+pub(crate) mod path_walks;
 pub(crate) mod procfs;
-pub(crate) mod rename_race;
+mod rename_race;
+pub(crate) mod retried_calls;
 pub(crate) mod size_correction;

@@ -10,6 +10,8 @@ use dfs_types::{Attr, InodeId};
 use lru::LruCache;
 use parking_lot::Mutex;
 
+/// The smallest page size of Linux, bytes.
+pub(crate) const PAGE_BYTES: u64 = 4096;
 /// Number of files that are tracked. An evicted file loses its pages when it is next opened.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(131_072).expect("not zero");
 

@@ -38,7 +38,7 @@ const DEPTH_MAX: usize = 2048;
 
 /// The node id under which a lookup presents a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DirectoryNode {
+pub(super) enum DirectoryNode {
     /// The real one.
     Real,
     /// The real one, whose dentry the kernel has to move.
@@ -64,14 +64,14 @@ struct AttemptedMove {
 }
 
 /// Where the kernel has the dentries of directories.
-pub(crate) struct DirectoryPositions {
+pub(super) struct DirectoryPositions {
     positions: LruCache<InodeId, Position>,
     /// The move whose outcome is unknown, by thread.
     attempts: LruCache<u32, AttemptedMove>,
 }
 
 impl DirectoryPositions {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             positions: LruCache::sparse(DIRECTORIES_MAX),
             attempts: LruCache::sparse(THREADS_MAX),
@@ -79,14 +79,14 @@ impl DirectoryPositions {
     }
 
     /// Whether the kernel has the dentry of `dir` in another directory than `parent`, or an alias there.
-    pub(crate) fn is_elsewhere(&self, dir: InodeId, parent: InodeId) -> bool {
+    pub(super) fn is_elsewhere(&self, dir: InodeId, parent: InodeId) -> bool {
         self.positions.peek(&dir).is_some_and(|position| {
             position.parent != parent || position.alias_parent == Some(parent)
         })
     }
 
     /// Records that the kernel has the dentry of `dir` in `parent`.
-    pub(crate) fn record(&mut self, dir: InodeId, parent: InodeId) {
+    pub(super) fn record(&mut self, dir: InodeId, parent: InodeId) {
         let position = Position {
             parent,
             alias_parent: None,
@@ -95,7 +95,7 @@ impl DirectoryPositions {
     }
 
     /// Records that this mount has moved `dir`. If it has moved an alias, the real dentry stays.
-    pub(crate) fn record_rename(&mut self, dir: InodeId, from: InodeId, to: InodeId) {
+    pub(super) fn record_rename(&mut self, dir: InodeId, from: InodeId, to: InodeId) {
         if !self.is_elsewhere(dir, from) {
             self.record(dir, to);
         }
@@ -103,7 +103,7 @@ impl DirectoryPositions {
 
     /// Decides the reply to a lookup by `thread` that has found `dir` in `parent`. `may_alias` is asked
     /// before an alias is created.
-    pub(crate) fn resolve(
+    pub(super) fn resolve(
         &mut self,
         thread: u32,
         (dir, parent): (InodeId, InodeId),
@@ -137,7 +137,7 @@ impl DirectoryPositions {
     }
 
     /// Records a request of `thread` for the real node of `ino`, which proves that its move has succeeded.
-    pub(crate) fn confirm(&mut self, thread: u32, ino: InodeId) {
+    pub(super) fn confirm(&mut self, thread: u32, ino: InodeId) {
         if let Some(&AttemptedMove { dir, parent, .. }) = self.attempts.peek(&thread)
             && dir == ino
         {
@@ -150,7 +150,7 @@ impl DirectoryPositions {
     }
 
     /// Records that the kernel has dropped the alias `node`, which may be older than the current one.
-    pub(crate) fn forget_alias(&mut self, node: u64) {
+    pub(super) fn forget_alias(&mut self, node: u64) {
         let dir = InodeId(node).original();
         if let Some(position) = self.positions.peek_mut(&dir) {
             position
@@ -162,7 +162,7 @@ impl DirectoryPositions {
 
 /// Returns the alias of `dir` in the node `parent`. It depends on the parent, so that the kernel does not
 /// have to move the dentry of an alias either.
-pub(crate) fn alias(dir: InodeId, parent: u64) -> u64 {
+pub(super) fn alias(dir: InodeId, parent: u64) -> u64 {
     let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(parent);
     InodeNumbering::alias(dir, hash)
 }

@@ -19,14 +19,14 @@ use parking_lot::Mutex;
 /// Number of threads whose last lookup is remembered.
 const THREADS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
-pub(crate) struct RenameRaceDetector {
+pub(super) struct RenameRaceDetector {
     hasher: RandomState,
     /// The inode that each thread has found last, with the hash of its name.
     last_found: Mutex<LruCache<u32, (InodeId, u64)>>,
 }
 
 impl RenameRaceDetector {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             hasher: RandomState::new(),
             last_found: Mutex::new(LruCache::sparse(THREADS_MAX)),
@@ -35,7 +35,7 @@ impl RenameRaceDetector {
 
     /// Records the result of a lookup by `thread`. Returns whether its previous one has found the same
     /// inode under a name that it no longer has. The repeated lookup then succeeds.
-    pub(crate) fn has_moved(
+    pub(super) fn has_moved(
         &self,
         thread: u32,
         name: (InodeId, &[u8]),
@@ -53,7 +53,7 @@ impl RenameRaceDetector {
     }
 
     /// Records that `thread` has moved a file itself, so that finding it elsewhere is no race.
-    pub(crate) fn forget(&self, thread: u32) {
+    pub(super) fn forget(&self, thread: u32) {
         self.last_found.lock().pop(&thread);
     }
 }

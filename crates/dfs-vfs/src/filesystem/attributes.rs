@@ -1,0 +1,274 @@
+//! [`InodeAttributes`] reads and changes the attributes of inodes, and answers statfs(2).
+//!
+//! The attributes of an open file come from its [`OpenInode`], so that they include uncommitted
+//! changes. Those of other inodes come from the client's metadata cache or from the cluster. The size
+//! is changed by `FileIo`, because that changes the content too.
+//!
+//! A method that implements a system call is documented on `FileSystem`, under the same name.
+
+use std::{sync::Arc, time::Duration};
+
+use dfs_types::{Attr, FileKind, InodeId, SetAttr};
+use futures::FutureExt as _;
+
+use crate::{
+    context::MountContext,
+    dir::OpenDirs,
+    error::Error,
+    file::{
+        file_state::FileState,
+        open_inode::{ContentChange, OpenInode, OpenInodes},
+    },
+    kernel::{heuristics::procfs, page_cache::PAGE_BYTES},
+    permissions,
+    statfs::{RootAttr, StatfsCache},
+    takeover::{CheckpointEntry, CheckpointLog},
+    types::{AttrReply, Caller, FileSystemSpace, placeholder_attr},
+};
+
+/// Preferred I/O size reported by stat(2), bytes. `cp` uses this size anyway, and it makes stdio
+/// buffers large enough that line-by-line writers do not send a request per 4 KiB.
+const IO_BLOCK_BYTES: u32 = 128 << 10;
+
+pub(super) struct InodeAttributes {
+    mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    dirs: Arc<OpenDirs>,
+    statfs_cache: StatfsCache,
+}
+
+impl InodeAttributes {
+    pub(super) fn new(
+        mount: Arc<MountContext>,
+        inodes: Arc<OpenInodes>,
+        dirs: Arc<OpenDirs>,
+        log: CheckpointLog,
+    ) -> Self {
+        Self {
+            statfs_cache: StatfsCache::new(log),
+            mount,
+            inodes,
+            dirs,
+        }
+    }
+
+    pub(super) async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        self.mount.kernel().confirm_inode(ino);
+        // A slow refresh keeps a closed file registered. Only open files may fall back to their
+        // last known attributes.
+        if let Some(inode) = self.inodes.get(ino)
+            && (inode.handle_count() > 0 || inode.state() != FileState::Clean)
+        {
+            return inode.getattr(None).await;
+        }
+        let is_root = ino == self.mount.options().root;
+        if let Some(cached) = self.mount.cache().attr(ino) {
+            if is_root {
+                self.statfs_cache.set_root(&cached.value);
+            }
+            return Ok(self.inodes.attr_reply(cached.value));
+        }
+        if is_root {
+            return self.getattr_root().await;
+        }
+        match self
+            .mount
+            .client()
+            .getattr(ino)
+            .boxed()
+            .await
+            .map_err(Error::from)
+        {
+            Ok(attr) => Ok(self.inodes.attr_reply(attr)),
+            Err(error) if error.is_not_found() && self.dirs.contains(ino) => Ok(AttrReply {
+                attr: Attr {
+                    nlink: 0,
+                    ..placeholder_attr(ino)
+                },
+                ttl: Duration::ZERO,
+            }),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn getattr_for(
+        &self,
+        ino: InodeId,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        let cache = self.mount.cache();
+        if cache.attr(ino).is_none()
+            && let Some(attr) = cache.permissions(ino)
+            && procfs::path_call(caller.pid).is_some()
+        {
+            let ttl = Duration::ZERO;
+            return Ok(AttrReply { attr, ttl });
+        }
+        self.getattr(ino).await
+    }
+
+    async fn getattr_root(&self) -> Result<AttrReply, Error> {
+        let root = self.mount.options().root;
+        Ok(
+            match self
+                .statfs_cache
+                .getattr(self.mount.client(), root)
+                .boxed()
+                .await?
+            {
+                RootAttr::Fresh(attr) => self.inodes.attr_reply(attr),
+                RootAttr::Cached(attr) => AttrReply {
+                    attr,
+                    ttl: Duration::ZERO,
+                },
+            },
+        )
+    }
+
+    pub(super) async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
+        let root = self.mount.options().root;
+        // The cluster does not know a file before its first commit.
+        let dir = self.inodes.uncommitted_names().directory_of(ino);
+        self.statfs_cache
+            .statfs(self.mount.client(), dir.unwrap_or(ino), root)
+            .boxed()
+            .await
+    }
+
+    pub(super) async fn prime_statfs_cache(&self) {
+        let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options().root));
+    }
+
+    pub(super) fn io_block_bytes(&self, attr: &Attr) -> u32 {
+        let is_short = attr.kind == FileKind::File
+            && self
+                .mount
+                .client()
+                .is_short_of_space(attr, IO_BLOCK_BYTES.into());
+        if is_short {
+            PAGE_BYTES as u32
+        } else {
+            IO_BLOCK_BYTES
+        }
+    }
+
+    pub(super) fn defers_attrs(&self, ino: InodeId) -> bool {
+        let inode = self.inodes.get(ino);
+        inode.is_some_and(|inode| inode.state().defers_attrs())
+    }
+
+    /// Changes the attributes other than the size. `is_empty` says that the request has no changes.
+    pub(super) async fn set_other_attrs(
+        &self,
+        ino: InodeId,
+        mut change: SetAttr,
+        is_empty: bool,
+        caller: Caller,
+    ) -> Result<AttrReply, Error> {
+        if change.mode.is_none() && (change.changes_owner() || is_empty) {
+            let attr = self.getattr(ino).await?.attr;
+            if !is_empty || caller.uid == 0 || caller.uid == attr.uid {
+                change.mode = permissions::mode_without_set_id(&attr, caller);
+            }
+        }
+        if change == SetAttr::default() {
+            return self.getattr(ino).await;
+        }
+        self.change_attr(ino, change).await
+    }
+
+    pub(super) async fn change_attr(
+        &self,
+        ino: InodeId,
+        mut change: SetAttr,
+    ) -> Result<AttrReply, Error> {
+        if let Some(inode) = self.inodes.get(ino) {
+            if let Some(attr) = inode.known_attr() {
+                permissions::check_identity_allows_change(
+                    self.mount.scope().identity,
+                    &attr,
+                    &change,
+                )?;
+            }
+            // Other mounts can open the old content, so permissions cannot wait for the commit.
+            if inode.is_being_rewritten() && (change.mode.is_some() || change.changes_owner()) {
+                let permissions = SetAttr {
+                    atime: None,
+                    mtime: None,
+                    ..change
+                };
+                let attr = self.send_attr_change(ino, permissions).await?.attr;
+                // Only an earlier uncommitted change still has to be overridden by the commit.
+                change.mode.take_if(|mode| *mode == attr.mode);
+                change.uid.take_if(|uid| *uid == attr.uid);
+                change.gid.take_if(|gid| *gid == attr.gid);
+            }
+            if inode.set_attr_with_commit(change).await? {
+                return Ok(inode.attr_reply(inode.file().await?.attr()));
+            }
+        }
+        if change.mtime.is_some() {
+            self.keep_directory_mtime(ino).await?;
+        }
+        self.send_attr_change(ino, change).await
+    }
+
+    async fn send_attr_change(&self, ino: InodeId, change: SetAttr) -> Result<AttrReply, Error> {
+        let attr = self.mount.client().setattr(ino, change).boxed().await?;
+        Ok(self.inodes.attr_reply(attr))
+    }
+
+    /// Prevents the commits of new files from overwriting the modification time of `dir`.
+    async fn keep_directory_mtime(&self, dir: InodeId) -> Result<(), Error> {
+        let files = self.inodes.uncommitted_names().files_in(dir);
+        for ino in files {
+            if let Some(file) = self.inodes.new_file(ino).await? {
+                file.keep_parent_mtime().boxed().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a change for which the kernel does not say whether it clears set-id bits.
+    pub(super) async fn begin_unprivileged_write<'a>(
+        &self,
+        inode: &'a Arc<OpenInode>,
+        handle: Option<u64>,
+        caller: Caller,
+    ) -> Result<ContentChange<'a>, Error> {
+        if caller.uid != 0 {
+            self.clear_set_id(inode.ino(), caller).await?;
+        }
+        inode.begin_write(handle).await
+    }
+
+    pub(super) async fn clear_set_id(&self, ino: InodeId, caller: Caller) -> Result<(), Error> {
+        // Getattr may wait for the kernel to drop pages, which the write of the caller has locked.
+        let attr = match self.inodes.get(ino) {
+            Some(inode) => inode.refreshed_file(None).await?.attr(),
+            None => self.getattr(ino).await?.attr,
+        };
+        if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
+            self.change_attr(ino, mode_change(mode)).await?;
+            self.mount.kernel().invalidate_attr(ino);
+        }
+        Ok(())
+    }
+
+    /// See [`StatfsCache::inherit_root`].
+    pub(super) fn inherit_root(&self, attr: Attr, entry: CheckpointEntry) {
+        self.statfs_cache.inherit_root(attr, entry);
+    }
+
+    /// See [`StatfsCache::inherit_space`].
+    pub(super) fn inherit_space(&self, space: FileSystemSpace, entry: CheckpointEntry) {
+        self.statfs_cache.inherit_space(space, entry);
+    }
+}
+
+pub(super) fn mode_change(mode: u32) -> SetAttr {
+    SetAttr {
+        mode: Some(mode),
+        ..SetAttr::default()
+    }
+}

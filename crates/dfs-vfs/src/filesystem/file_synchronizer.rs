@@ -1,0 +1,306 @@
+//! [`FileSynchronizer`] implements the calls at which a mount publishes its changes and picks up those
+//! of other mounts: close, fsync, lock and unlock.
+//!
+//! File locks belong here because they are tied to commits. A file is committed before a lock on it is
+//! released, and refreshed after a lock is acquired, so that each holder sees what the previous holder
+//! has written.
+//!
+//! A method that implements a system call is documented on `FileSystem`, under the same name.
+
+use std::sync::{Arc, atomic::AtomicBool};
+
+use dfs_client::LockRequest;
+use dfs_types::{
+    InodeId,
+    lock::{Lock, LockClass, LockMode},
+};
+use futures::{FutureExt as _, StreamExt as _, stream};
+
+use crate::{
+    context::MountContext,
+    error::Error,
+    file::{
+        descriptor::{Access, Origin, Syscall},
+        file_state::{FileEvent, FileState},
+        locks::{self, LockTable, LockWait},
+        open_files::{FileHandle, OpenFiles},
+        open_inode::{OpenInodes, StalledCommit},
+    },
+    kernel::heuristics::procfs,
+    takeover::{CheckpointEntry, CheckpointLog},
+    types::{Caller, LockOwnerKey},
+};
+
+/// Maximum number of concurrent commits when all files are committed.
+const COMMITS_MAX: usize = 16;
+
+pub(super) struct FileSynchronizer {
+    mount: Arc<MountContext>,
+    inodes: Arc<OpenInodes>,
+    files: Arc<OpenFiles>,
+    locks: LockTable,
+}
+
+impl FileSynchronizer {
+    pub(super) fn new(
+        mount: Arc<MountContext>,
+        inodes: Arc<OpenInodes>,
+        files: Arc<OpenFiles>,
+        log: CheckpointLog,
+    ) -> Self {
+        Self {
+            locks: LockTable::new(mount.client().locks().clone(), log),
+            mount,
+            inodes,
+            files,
+        }
+    }
+
+    /// Applies `event` for a call through `handle`, and reports the handle's sticky error.
+    async fn commit_and_report(
+        &self,
+        handle: u64,
+        open: &FileHandle,
+        event: FileEvent,
+        call: Syscall,
+    ) -> Result<(), Error> {
+        let inode = open.inode();
+        inode.check_failure();
+        let outcome = if inode.is_broken(handle) {
+            Ok(())
+        } else {
+            inode.commit(event, Some(handle), StalledCommit::Fail).await
+        };
+        inode.report(handle, call).and(outcome)?;
+        // A program that is told of success may remove what it has copied.
+        Ok(self.mount.client().check_log()?)
+    }
+
+    pub(super) async fn flush(
+        &self,
+        handle: u64,
+        lock_owner: u64,
+        caller: Caller,
+    ) -> Result<(), Error> {
+        let open = self.files.resolve(handle)?;
+        let ino = open.inode().ino();
+        let mut outcome = Ok(());
+        if open.access() != Access::Read {
+            let event = if open.inode().is_write_once() && procfs::is_killed(caller.pid) {
+                FileEvent::Kill
+            } else {
+                FileEvent::Close
+            };
+            outcome = self
+                .commit_and_report(handle, &open, event, Syscall::Close)
+                .await;
+        }
+        if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
+            let committed = self
+                .commit_for_unlock(handle, &open, FileEvent::SyncShared)
+                .await;
+            self.locks
+                .unlock(ino, locks::whole_file(LockClass::Record, lock_owner))
+                .boxed()
+                .await;
+            outcome = outcome.and(committed);
+        }
+        outcome
+    }
+
+    pub(super) async fn fsync(&self, handle: u64) -> Result<(), Error> {
+        let open = self.files.resolve(handle)?;
+        let inode = open.inode();
+        self.mount.client().drain_log().await?;
+        let is_refreshed_by_commit = inode.has_unsent_changes();
+        let outcome = self
+            .commit_and_report(handle, &open, FileEvent::Sync, Syscall::Fsync)
+            .await;
+        outcome.and(self.inodes.deferred().take_error())?;
+        if !is_refreshed_by_commit {
+            inode.ensure_current().await?;
+        }
+        inode.update_kernel().await
+    }
+
+    pub(super) async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
+        self.mount.client().drain_log().await?;
+        let is_root = dir == self.mount.options().root;
+        if is_root {
+            self.mount.client().wait_for_salvage().await?;
+        }
+        let stalled = self.inodes.deferred().take_error();
+        if is_root {
+            self.mount.client().acknowledge_log_failure()?;
+        } else {
+            self.mount.client().check_log()?;
+        }
+        stalled
+    }
+
+    pub(super) async fn syncfs(&self) -> Result<(), Error> {
+        self.mount.client().drain_log().await?;
+        let outcome = self.commit_open_files(FileEvent::SyncShared).await;
+        outcome.and(self.fsyncdir(self.mount.options().root).await)
+    }
+
+    pub(super) async fn commit_all(&self) -> Result<(), Error> {
+        for inode in self.inodes.all() {
+            if inode.state() == FileState::Unnamed {
+                return Err(Error::UnlinkedFileOpen(inode.ino()));
+            }
+        }
+        self.mount.client().drain_log().await?;
+        self.commit_open_files(FileEvent::Sync).await?;
+        self.mount.client().wait_for_salvage().await?;
+        self.inodes.deferred().peek_error()
+    }
+
+    /// Applies `event` to every open file, and returns the first error.
+    async fn commit_open_files(&self, event: FileEvent) -> Result<(), Error> {
+        let mut commits = Vec::new();
+        for inode in self.inodes.all() {
+            commits.push(async move { inode.commit(event, None, StalledCommit::Keep).await });
+        }
+        let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
+        outcomes.into_iter().collect()
+    }
+
+    pub(super) async fn release(&self, handle: u64) {
+        match self.files.remove(handle) {
+            Some(open) => {
+                open.confirm_pages();
+                self.close_handle(handle, &open).await;
+            }
+            // The previous server may have died between closing the handle and unlocking.
+            None => self.locks.release_handle(handle).boxed().await,
+        }
+    }
+
+    pub(super) async fn release_orphan_handle(&self, handle: u64) {
+        let Some(open) = self.files.remove(handle) else {
+            return;
+        };
+        let inode = open.inode();
+        let is_unused = matches!(inode.state(), FileState::Private | FileState::Shared)
+            && inode.handle_count() == 1;
+        if open.origin() == Origin::Emptied && is_unused {
+            inode.discard();
+        }
+        self.close_handle(handle, &open).await;
+        inode.invalidate_stale_pages();
+    }
+
+    async fn close_handle(&self, handle: u64, open: &FileHandle) {
+        let inode = open.inode();
+        let _closing = self.locks.begin_close(handle, inode.ino());
+        let mut outcome = Ok(());
+        if inode.remove_handle(handle) {
+            outcome = inode
+                .commit(FileEvent::Release, None, StalledCommit::Keep)
+                .await;
+        }
+        if self.locks.has_handle(handle) {
+            let drained = self.mount.client().drain_log().await.map_err(Error::from);
+            let committed = inode
+                .commit(FileEvent::SyncShared, None, StalledCommit::Keep)
+                .await;
+            outcome = outcome.and(drained).and(committed);
+            self.locks.release_handle(handle).boxed().await;
+        }
+        if let Err(error) = outcome {
+            tracing::warn!(ino = inode.ino().0, %error, "cannot commit a file at its last close");
+        }
+    }
+
+    pub(super) async fn lock(
+        &self,
+        handle: u64,
+        ino: InodeId,
+        request: LockRequest,
+        wait: LockWait,
+        cancelled: &AtomicBool,
+    ) -> Result<(), Error> {
+        // Directories are locked by the kernel, so every handle here is a file's.
+        let open = self.files.resolve(handle)?;
+        open.inode().check_failure();
+        open.inode().report(handle, Syscall::Lock)?;
+        // A lock survives a crash of this process, but a name reservation does not. Another mount
+        // could then create the name again and lock a different inode.
+        if open.access() != Access::Read && open.inode().is_new() {
+            open.inode()
+                .commit(FileEvent::Sync, Some(handle), StalledCommit::Fail)
+                .await?;
+        }
+        let client = self.mount.client();
+        if request.kind == LockMode::Shared && client.locks().has_exclusive_lock(ino, request) {
+            self.commit_for_unlock(handle, &open, unlock_event(&open))
+                .await?;
+        }
+        let grant = self
+            .locks
+            .lock(handle, ino, request, wait, cancelled)
+            .boxed()
+            .await?;
+        // On failure the lock stays until unlock or close, because the owner may have held part of
+        // the range before.
+        let inode = open.inode();
+        if inode.state() == FileState::Unnamed {
+            return Ok(());
+        }
+        inode.revalidate(grant.attr).await?;
+        inode.update_kernel().await
+    }
+
+    pub(super) async fn test_lock(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<Option<Lock>, Error> {
+        self.locks.test(ino, request).boxed().await
+    }
+
+    pub(super) async fn unlock(
+        &self,
+        handle: u64,
+        ino: InodeId,
+        request: LockRequest,
+    ) -> Result<(), Error> {
+        let outcome = match self.files.resolve(handle) {
+            Ok(open) => {
+                self.commit_for_unlock(handle, &open, unlock_event(&open))
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        self.locks.unlock(ino, request).boxed().await;
+        outcome
+    }
+
+    /// Commits what the next holder of a lock must see. Sticky errors are left for fsync(2) and
+    /// close(2), because few applications check the result of an unlock.
+    async fn commit_for_unlock(
+        &self,
+        handle: u64,
+        open: &FileHandle,
+        event: FileEvent,
+    ) -> Result<(), Error> {
+        self.mount.client().drain_log().await?;
+        open.inode()
+            .commit(event, Some(handle), StalledCommit::Fail)
+            .await
+    }
+
+    /// See [`LockTable::inherit`].
+    pub(super) fn inherit_lock(&self, handle: u64, owner: LockOwnerKey, entry: CheckpointEntry) {
+        self.locks.inherit(handle, owner, entry);
+    }
+}
+
+/// The event for an unlock through `open`. A reader never publishes a private file.
+fn unlock_event(open: &FileHandle) -> FileEvent {
+    match open.access() {
+        Access::Read => FileEvent::SyncShared,
+        Access::Write | Access::Append => FileEvent::Sync,
+    }
+}

@@ -1,4 +1,23 @@
 //! Everything that guesses what the kernel or the calling process is doing.
+//!
+//! A FUSE request does not say which system call it serves or whether it is a retry, and the kernel
+//! does not report when it has processed a reply. The mount needs those facts when another mount
+//! changes a file in the middle of a system call. These modules infer them from the order and
+//! timing of requests, or read them from `/proc`:
+//!
+//! | module | question |
+//! |---|---|
+//! | `retried_calls` | Is this request the kernel's retry after ESTALE? |
+//! | `rename_race` | Do these two lookups belong to a rename that another mount has just made? |
+//! | `directory_nodes` | Has the kernel failed to move the dentry of a directory? |
+//! | `size_correction` | Will the kernel accept the smaller size that a short read reveals? |
+//! | `fresh_readers` | Is a program in the middle of reading this file? |
+//! | `procfs` | Which system call is the caller in, was it killed, and what are its groups? |
+//!
+//! `path_walks` combines the first three behind one type.
+//!
+//! `docs/kernel-assumptions.md` says for each guess what is assumed, on which kernels it is tested,
+//! and what happens when it is wrong. Update that page when you add or change a guess.
 
 mod directory_nodes;
 pub(crate) mod fresh_readers;

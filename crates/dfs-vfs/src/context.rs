@@ -69,8 +69,8 @@ impl MountContext {
         self.stopped.cancel();
     }
 
-    /// Limits a wait for the commits of `file` to the client's deadline, unless the mount is `hard` or
-    /// they are advancing.
+    /// Limits a wait for the commits of `file` to the client's deadline, unless the mount is `hard`
+    /// or they are advancing.
     pub(crate) async fn with_deadline<T>(
         &self,
         file: &ClusterFile,

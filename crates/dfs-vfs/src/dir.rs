@@ -6,8 +6,8 @@
 //! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
 //! because entries could otherwise be skipped.
 //!
-//! The kernel does not cache listings, because it would do so without a timeout. A repeated listing is
-//! served from the client's metadata cache.
+//! The kernel does not cache listings, because it would do so without a timeout. A repeated listing
+//! is served from the client's metadata cache.
 
 mod name_index;
 
@@ -74,8 +74,8 @@ struct DirCursor {
     other: Option<CursorPage>,
     prefetch: Option<PagePrefetch>,
     index: NameIndex,
-    /// Whether the previous server may have returned entries unknown to this cursor. An offset beyond
-    /// the last known name then cannot be resolved by listing further.
+    /// Whether the previous server may have returned entries unknown to this cursor. An offset
+    /// beyond the last known name then cannot be resolved by listing further.
     is_partial: bool,
 }
 
@@ -283,7 +283,9 @@ impl OpenDirs {
                     return Ok(());
                 }
             }
-            // The timeouts of these entries are running, so the reply must not wait for a request.
+            // The timeouts of the entries so far were computed from the remaining lease time.
+            // Fetching another page would delay the reply, and the kernel would then cache those
+            // entries beyond the lease.
             if with_attrs {
                 return Ok(());
             }
@@ -399,7 +401,8 @@ impl OpenDirs {
         // Treat an empty page as the last, or the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
-        // Taken before the request, so that a file that is committed meanwhile is not missed.
+        // `uncommitted` was collected before the request. A file that is committed during the
+        // request could otherwise be missing from both lists.
         uncommitted.retain(|entry| upto.as_ref().is_none_or(|upto| entry.name <= *upto));
         let entries = merge_entries(page.entries, uncommitted);
         cursor.index.replace_from(first, &after, &entries);

@@ -34,7 +34,8 @@ pub enum Error {
     /// EINVAL: the named argument is not valid.
     #[error("invalid argument: {0}")]
     InvalidArgument(&'static str),
-    /// E2BIG, as the kernel returns for still larger ones: an access control list has too many entries.
+    /// E2BIG, as the kernel returns for still larger ones: an access control list has too many
+    /// entries.
     #[error("the access control list has too many entries")]
     AclTooLarge,
     /// EOPNOTSUPP: dfs does not implement the named feature.
@@ -52,7 +53,8 @@ pub enum Error {
     /// EACCES: the mode of a file that another mount is creating denies the access.
     #[error("another mount is creating this file with a mode that denies the access")]
     AccessDenied,
-    /// EROFS, EACCES or EPERM: the leader would reject the commit because of the credential's scope.
+    /// EROFS, EACCES or EPERM: the leader would reject the commit because of the credential's
+    /// scope.
     #[error("the credential of the mount does not allow this: {0}")]
     DeniedByScope(ErrorCode),
     /// EEXIST: this mount is creating a file with the same name.

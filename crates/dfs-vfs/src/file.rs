@@ -1,5 +1,12 @@
-//! The state of the regular files that are open on this mount: their content, handles, errors and
-//! locks.
+//! The state of the regular files that are open on this mount.
+//!
+//! `open_files` maps each handle to an open file description. All handles of a file share one
+//! `OpenInode` from `open_inode`, which holds the content and runs the state machine in
+//! `file_state` to decide when to commit. `descriptor` has the error that each handle must report,
+//! and `deferred` has the errors that no handle is left to report. `uncommitted_names` lists the
+//! new files that the cluster does not know yet, and `locks` has the file locks.
+//!
+//! F1 to F8 are the rules in `docs/semantics.md`.
 
 pub(crate) mod deferred;
 pub(crate) mod descriptor;

@@ -1,7 +1,7 @@
 //! [`FileSystem`]: the public interface of one mount.
 //!
-//! `FileSystem` creates the components, starts their background tasks, and passes each operation on to
-//! the component that implements it:
+//! `FileSystem` creates the components, starts their background tasks, and passes each operation on
+//! to the component that implements it:
 //!
 //! | component | operations |
 //! |---|---|
@@ -71,8 +71,13 @@ use crate::{
 /// One mount of a cluster.
 ///
 /// Methods are named after the system calls that they implement, and fail with an [`Error`] that
-/// carries the errno. Names are byte strings without `/`; offsets and sizes are in bytes. Like the
-/// kernel, the caller checks permissions and does not change one name in two concurrent calls.
+/// carries the errno. Names are byte strings without `/`; offsets and sizes are in bytes. The
+/// caller must do what the kernel does for a FUSE file system: check permissions, and never change
+/// one name in two concurrent calls.
+///
+/// F1 to F8 are the rules in `docs/semantics.md`. A *private* file has been created or truncated by
+/// open(2), and other mounts do not see that until its first commit. A *shared* file has
+/// uncommitted changes that are also committed in the background (F3).
 ///
 /// # Cancel safety
 /// Dropping the future of an operation that opens, closes or locks a file can leak the handle or
@@ -162,9 +167,9 @@ impl FileSystem {
         self.mount.kernel().connect(kernel);
     }
 
-    /// Starts the metadata cache and the background tasks: recalls, refreshes, background commits and
-    /// write-behind. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end when
-    /// the file system is dropped.
+    /// Starts the metadata cache and the background tasks: recalls, refreshes, background commits
+    /// and write-behind. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end
+    /// when the file system is dropped.
     pub fn start(&self) {
         let holder = self
             .client()
@@ -186,7 +191,8 @@ impl FileSystem {
         }
     }
 
-    /// Commits the log and the shared files after an unmount, and stops the background tasks.
+    /// Commits the write-behind log and the shared files after an unmount, and stops the background
+    /// tasks.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let outcome = self.synchronizer.syncfs().await;
         self.stop();
@@ -227,7 +233,7 @@ impl FileSystem {
         tokio::time::sleep(self.mount.options().attr_timeout.min(dfs_lease::LEASE_TERM)).await;
     }
 
-    /// Whether other mounts depend on directories of this one.
+    /// Whether there are submounts or bind mounts of this mount's directories.
     pub fn has_submounts(&self) -> bool {
         self.mount.kernel().has_submounts()
     }
@@ -238,21 +244,30 @@ impl FileSystem {
 
     // Node ids
 
-    /// Prepares the reply to a request of `thread` that has found or created `entry` in the node `parent`.
-    /// For an alias, this replaces the inode number with the node id.
+    /// Chooses the node id and adjusts the timeouts for the reply to a request of `thread` that has
+    /// found or created `entry` in the node `parent`.
+    ///
+    /// If the kernel cannot move the dentry of a directory that another mount has moved, the
+    /// directory gets an alias (see [`InodeNumbering::is_alias`]). The result then has the node id
+    /// of the alias in place of the inode number.
     pub fn assign_node(&self, parent: u64, entry: EntryReply, thread: u32) -> EntryReply {
         self.mount
             .path_walks()
             .assign_node(parent, entry, thread, || self.has_submounts())
     }
 
-    /// Returns whether a listing of the node `parent` may give the kernel a dentry for `attr`, and records
-    /// it if so. Only a lookup can tell whether the kernel has failed to move a dentry.
+    /// Returns whether a listing of the node `parent` may give the kernel a dentry for `attr`, and
+    /// if so records the dentry's position.
+    ///
+    /// A directory whose dentry the kernel would have to move is left to a lookup, because only a
+    /// repeated lookup reveals that the move has failed. No dentries are given for the entries of
+    /// an alias.
     pub fn admit_listed(&self, parent: u64, attr: &Attr) -> bool {
         self.mount.path_walks().admit_listed(parent, attr)
     }
 
-    /// Records that `thread` has sent a request for `node`.
+    /// Records that `thread` has sent a request for `node`. If the kernel had to move the dentry of
+    /// `node` for that thread, this shows that the move has succeeded.
     pub fn record_request(&self, node: u64, thread: u32) {
         self.mount.path_walks().record_request(node, thread);
     }
@@ -262,8 +277,9 @@ impl FileSystem {
         self.mount.path_walks().forget(node);
     }
 
-    /// Makes the kernel notice a change that it has made through an alias, since it updates only the node
-    /// that it has used. Each of the `changed` directories comes with the name that it has lost, if any.
+    /// Invalidates the real nodes of directories that were changed through an alias. The kernel
+    /// updates only the node through which it made the change, so the real node would stay
+    /// outdated. `changed` lists each directory with the name that was removed from it, if any.
     pub async fn expire_real_nodes(&self, changed: Vec<(InodeId, Option<Vec<u8>>)>) {
         let dirs: Vec<_> = changed.iter().map(|(dir, _)| *dir).collect();
         let names = changed
@@ -292,17 +308,20 @@ impl FileSystem {
         self.attributes.getattr(ino).await
     }
 
-    /// Like [`Self::getattr`], for a request that the kernel may have sent only to check permissions.
+    /// Like [`Self::getattr`], for a request that the kernel may have sent only to check
+    /// permissions.
     ///
-    /// It sends the same request for that as for stat(2), and several for each path. The times of a busy
-    /// directory cannot be cached, so each would go to the leader. A caller that is known to be in another
-    /// system call therefore gets the current permissions with earlier times, which the kernel may not keep.
+    /// The kernel sends the same request for a permission check as for stat(2), and sends several
+    /// for each path. The times of a directory that many clients change cannot be cached, so each
+    /// of those requests would go to the leader. If `/proc` shows that the caller is in a system
+    /// call that returns no attributes, the reply therefore has the current permissions with
+    /// possibly outdated times, and a timeout of zero.
     pub async fn getattr_for(&self, ino: InodeId, caller: Caller) -> Result<AttrReply, Error> {
         self.attributes.getattr_for(ino, caller).await
     }
 
-    /// Like [`Self::getattr`], for a request that a call on the file descriptor `handle` has caused,
-    /// usually a read at the end of the file. fstat(2) does not name its handle.
+    /// Like [`Self::getattr`], for a request that names the handle `handle`. That is usually caused
+    /// by a read at the end of the file. The request for fstat(2) names no handle.
     pub async fn getattr_of_handle(&self, ino: InodeId, handle: u64) -> Result<AttrReply, Error> {
         match self.files.get(handle) {
             Ok(open) => open.inode().getattr(Some(handle)).await,
@@ -324,8 +343,9 @@ impl FileSystem {
 
     /// Returns the `st_blksize` of an inode, in bytes.
     ///
-    /// stdio and Python buffer this much. A program that leaves its buffer to be flushed at exit never
-    /// learns that the write has failed, so where that is likely, the size is that of a local disk.
+    /// stdio and Python use this value as their buffer size. A program that leaves its buffer to be
+    /// flushed at exit never learns that the write has failed. So when space is short, the value is
+    /// one page, as on a local disk, and less data can be lost unnoticed.
     pub fn io_block_bytes(&self, attr: &Attr) -> u32 {
         self.attributes.io_block_bytes(attr)
     }
@@ -355,16 +375,18 @@ impl FileSystem {
                         .set_other_attrs(ino, change, false, caller)
                         .await?;
                 }
-                // Another mount may have made the file grow since. The kernel cannot be prepared for
-                // that now, because it writes back no pages during a truncation, and so drops none.
+                // Reply with the requested size, even if another mount has made the file grow
+                // since. The kernel may learn a larger size only after it has dropped its pages. It
+                // cannot do that now, because it writes back no pages during a truncation.
                 let attr = inode.file().await?.attr();
                 Ok(inode.attr_reply(Attr { size, ..attr }))
             };
             inode.resize(caller, resize).await?
         } else {
-            // chown(2) with both ids -1 arrives as an empty change. So does the kernel's notice
-            // before a write to a set-id file, so it cannot be refused, and only the owner's has an
-            // effect.
+            // chown(2) with both ids -1 arrives as an empty change, and must clear the set-id bits.
+            // But the kernel also sends an empty change before a write to a set-id file, so the
+            // request cannot be refused. It clears the bits only if the caller is the owner or
+            // root.
             let is_empty = change == SetAttr::default();
             let mut reply = self
                 .attributes
@@ -518,12 +540,13 @@ impl FileSystem {
         self.dirs.read(handle, offset, with_attrs, sink).await
     }
 
-    /// Waits for all logged changes, and reports their loss. Other changes of a directory are durable when
-    /// they return.
+    /// Waits until all changes in the write-behind log are durable, and fails if any were lost.
+    /// Without write-behind, changes of a directory are durable when their system calls return.
     ///
-    /// Only a sync of the mount's root acknowledges a loss. Otherwise any program that syncs its own files
-    /// would take the error from the one that it concerns. It also waits until the data of failed files
-    /// is in the trash.
+    /// Only a sync of the mount's root clears the error of a lost log. Otherwise any program that
+    /// syncs its own directory would consume the error, and the program whose changes were lost
+    /// would never see it. A sync of the root also waits until the data of failed files has been
+    /// saved in the trash.
     pub async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
         self.synchronizer.fsyncdir(dir).await
     }
@@ -535,7 +558,7 @@ impl FileSystem {
 
     // Opening files
 
-    /// Opens a regular file, with every commit that has finished on any mount (F5).
+    /// Opens a regular file. The handle sees every commit that has finished on any mount (F5).
     ///
     /// # Errors
     /// ESTALE at a thread's first attempt to open an unlinked file. The kernel then resolves the
@@ -555,7 +578,8 @@ impl FileSystem {
     /// # Errors
     /// The kernel checks no permissions after this call. If another mount has just created the file
     /// and its mode may deny the access, the call fails with ESTALE, so that the kernel looks the
-    /// name up and decides. If that file is not committed yet, other users than its owner get EACCES.
+    /// name up and decides. If that file is not committed yet, other users than its owner get
+    /// EACCES.
     pub async fn create(
         &self,
         parent: InodeId,
@@ -627,8 +651,8 @@ impl FileSystem {
         self.io.fail_handle(handle, error);
     }
 
-    /// Extends a file, or fills a range with zeros. No space is reserved, but an extension fails if the
-    /// quota has no room for it, because programs rely on that before they map a file.
+    /// Extends a file, or fills a range with zeros. No space is reserved, but an extension fails if
+    /// the quota has no room for it, because programs rely on that before they map a file.
     pub async fn allocate(
         &self,
         handle: u64,
@@ -669,7 +693,8 @@ impl FileSystem {
         self.synchronizer.fsync(handle).await
     }
 
-    /// Commits the log and all shared files, and reports the errors of deferred changes.
+    /// Commits the write-behind log and all shared files, and reports the failure of any change
+    /// whose system call has already returned.
     pub async fn syncfs(&self) -> Result<(), Error> {
         self.synchronizer.syncfs().await
     }
@@ -748,7 +773,8 @@ impl FileSystem {
         let records = takeover::decode_all(records);
         self.files.continue_at(first);
         self.dirs.continue_at(first);
-        // A process that died may have recorded only some of the names.
+        // A server that crashed may have recorded only some of the names of a listing, so its name
+        // indexes are not used.
         let mut indexes = if clean_shutdown {
             dir::name_indexes(&records)
         } else {
@@ -806,7 +832,9 @@ impl FileSystem {
             open.inode().inherit_handle(handle, descriptor, entry);
             self.files.insert(handle, open);
         }
-        // Last, because until now these records were the only evidence of lost data.
+        // The inode records are taken over or dropped last. Until the handles' records have their
+        // sticky errors, the inode records are the only evidence of lost data, and must survive
+        // another crash.
         for (ino, (is_dirty, size_max, entry)) in inodes {
             let inode = self.inodes.get(ino);
             if is_dirty {
@@ -821,8 +849,9 @@ impl FileSystem {
         }
     }
 
-    /// Invalidates the open files that the kernel has cached under a previous server. Its dentries and
-    /// other attributes expire with the term of that server, for which other mounts wait.
+    /// Invalidates the attributes and pages of open files that the kernel has cached under a
+    /// previous server. Dentries and the attributes of other inodes need no invalidation: they time
+    /// out by the end of that server's lease term, and changes by other mounts wait until then.
     pub fn invalidate_after_takeover(&self) {
         for inode in self.inodes.all() {
             self.mount.kernel().invalidate_attr(inode.ino());

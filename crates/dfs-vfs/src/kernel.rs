@@ -1,18 +1,38 @@
-//! The kernel's caches: the timeouts that it is given, and the notifications that it is sent.
+//! Keeps the kernel's caches of names, attributes and pages coherent with the cluster.
 //!
-//! The kernel may cache a dentry or attributes only while the client's metadata cache has the same,
-//! and never beyond the term. The end of a term therefore needs no invalidation, and a mount whose
-//! process is frozen serves nothing stale. Absent names and listings are cached only in this process,
-//! so creating a name never needs the kernel's lock on another mount.
+//! The mount controls those caches in two ways: each reply carries a timeout, and notifications
+//! invalidate what the kernel has cached. [`KernelState`] computes the timeouts and sends the
+//! notifications. `page_cache` tracks what the kernel has cached of each file, `numbering` maps
+//! inodes to the kernel's node ids, and `heuristics` guesses what the kernel does not report.
 //!
-//! Expiring a dentry takes the kernel's lock on its directory. If two mounts replace each other's names at the
-//! same moment, each holds that lock until the other has acknowledged a recall, and both wait for their loans to
-//! run out. A mount therefore lends no dentries of files where another client has recently changed a name. It
-//! answers those lookups from its own cache.
+//! # Leases and loans
 //!
-//! A reply can race with a recall. The kernel itself drops the attributes of an inode that was
-//! invalidated during the request, but that does not cover dentries, or inodes that it has yet to
-//! create. [`KernelLoans`] says when an invalidation of those is effective.
+//! The client's metadata cache holds *leases* from the metadata leader. They are valid for one
+//! *term*, which the client keeps renewing. Before another client changes something that is leased,
+//! the leader sends a *recall* and waits until this mount acknowledges it or the term ends. A
+//! *loan* is the mount's record that it has allowed the kernel to cache a dentry or attributes
+//! until a certain time. [`KernelLoans`] holds those records.
+//!
+//! The kernel may cache a dentry or attributes only while the metadata cache has the same value,
+//! and never beyond the end of the term. The end of a term therefore needs no invalidation, and the
+//! kernel serves nothing stale even if the mount's process is frozen. Absent names and directory
+//! listings are cached only in this process. When another mount creates a name, this mount's kernel
+//! thus has no dentry to invalidate.
+//!
+//! # Races
+//!
+//! To expire a dentry, the kernel takes its lock on the directory. Suppose that mounts A and B
+//! replace each other's files at the same moment. A's kernel holds the directory lock during A's
+//! rename, which waits for B to acknowledge a recall. B cannot do that, because its own rename
+//! holds the lock in B's kernel and waits for A. Both mounts would stall until their loans run out.
+//! A mount therefore does not let the kernel cache the dentries of files in a directory where
+//! another client has recently changed a name. It answers those lookups from the metadata cache.
+//!
+//! A reply can also race with a recall: the invalidation reaches the kernel first, and the kernel
+//! then caches the outdated reply. The kernel guards against this for the attributes of an inode
+//! that it already has, by ignoring a reply if the inode was invalidated during the request. It has
+//! no such guard for dentries, or for an inode that the reply creates. The mount delays those
+//! invalidations until the kernel has had time to process the reply.
 
 pub(crate) mod heuristics;
 pub(crate) mod numbering;
@@ -32,7 +52,8 @@ use tokio::time::{sleep, timeout};
 use self::heuristics::size_correction::{INVALIDATION_PAUSE, SizeCorrections};
 use crate::types::EntryReply;
 
-/// Maximum number of files that are invalidated in order to release the lease on their directory.
+/// Maximum number of files whose attributes are invalidated in order to release the lease on their
+/// directory early. See [`KernelState::recall_covered`].
 const RELEASED_FILES_MAX: usize = 1024;
 
 /// Invalidation interface of the kernel's caches.
@@ -45,11 +66,11 @@ pub trait KernelCache: Send + Sync {
     /// Extends the cached size of a file to `size` bytes, without changing its data.
     fn extend_size(&self, ino: InodeId, size: u64);
     /// Makes the kernel look a name up again before its next use, without detaching what is mounted
-    /// on it. Waits for operations in the directory. Returns false without doing anything if the kernel
-    /// cannot do that.
+    /// on it. Waits for operations in the directory. Returns false without doing anything if the
+    /// kernel cannot do that.
     fn expire_entry(&self, parent: InodeId, name: &[u8]) -> bool;
-    /// Removes a name from the kernel's cache, and detaches what is mounted on it. Waits for operations
-    /// in the directory.
+    /// Removes a name from the kernel's cache, and detaches what is mounted on it. Waits for
+    /// operations in the directory.
     fn drop_entry(&self, parent: InodeId, name: &[u8]);
     /// Whether there are submounts or bind mounts of this mount's directories.
     fn has_submounts(&self) -> bool;
@@ -59,19 +80,22 @@ pub trait KernelCache: Send + Sync {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NameState {
     Committed,
-    /// This mount is creating the file, which lasts while no other file takes the name.
+    /// This mount has created the file and not committed it. The name refers to the file only as
+    /// long as it is absent in the cluster.
     Uncommitted,
 }
 
-/// The connection to the kernel's caches, and the record of what it has been lent.
+/// The connection to the kernel's caches, and the record of what the kernel is allowed to cache.
 pub(crate) struct KernelState {
     client: Client,
     timeout_max: Duration,
     kernel: OnceLock<Arc<dyn KernelCache>>,
-    /// Held while the metadata cache is consulted for a loan. A recall changes that cache first, so
-    /// it either prevents the loan or finds it.
+    /// Locked from the time the metadata cache is read until the resulting loan is recorded. A
+    /// recall first changes the metadata cache and then looks for loans. So either the reply sees
+    /// the changed cache and lends nothing, or the recall finds the loan.
     loans: Mutex<KernelLoans>,
-    /// Every invalidation of a file needs its permission.
+    /// Consulted before every invalidation of an inode, because an invalidation must not disturb a
+    /// size correction.
     size_corrections: Arc<SizeCorrections>,
 }
 
@@ -111,14 +135,18 @@ impl KernelState {
         KernelLoans::timeout(remaining.unwrap_or_default()).min(self.timeout_max)
     }
 
-    /// Returns the timeout of attributes that are `attr` with uncommitted changes on top.
+    /// Returns how long the kernel may cache `attr`, which may include uncommitted changes of this
+    /// mount. The result is zero unless the metadata cache has the same generation of the
+    /// attributes.
     pub(crate) fn attr_ttl(&self, attr: &Attr) -> Duration {
         self.lend_attr(&mut self.loans.lock(), attr)
     }
 
     fn lend_attr(&self, loans: &mut KernelLoans, attr: &Attr) -> Duration {
         let cache = self.client.metadata_cache();
-        // Read before and after, because a response can put the attributes under another lease at any time.
+        // The attributes of a file may be cached under the lease on its directory, and the loan
+        // must be recorded for that directory. A response from the leader can move them to another
+        // lease at any time, so the directory is read both before and after the attributes.
         let dir = cache.covering_directory(attr.ino);
         let cached = cache.attr(attr.ino);
         let cached = cached.filter(|cached| {
@@ -129,7 +157,8 @@ impl KernelState {
         self.timeout(cached.map(|cached| cached.remaining))
     }
 
-    /// Returns the timeout of the attributes of `ino`, which this mount is creating under an absent name.
+    /// Returns how long the kernel may cache the attributes of the uncommitted file `ino`. They are
+    /// valid as long as `name` is known to be absent in the cluster.
     pub(crate) fn uncommitted_ttl(&self, name: (InodeId, &[u8]), ino: InodeId) -> Duration {
         self.lend_uncommitted(&mut self.loans.lock(), name, ino)
     }
@@ -141,21 +170,25 @@ impl KernelState {
         ino: InodeId,
     ) -> Duration {
         let ttl = self.name_ttl(dir, name, None);
-        // The commit gets no lease in a contended directory, so nothing would recall the attributes afterwards.
+        // In a contended directory (one that many clients change), the commit gets no lease on the
+        // new file. No recall would then invalidate these attributes when another mount changes the
+        // file.
         let is_lent = !ttl.is_zero()
             && !self.client.metadata_cache().is_contended(dir)
             && loans.lend_covered(dir, ino, MetadataCache::now());
         if is_lent { ttl } else { Duration::ZERO }
     }
 
-    /// Returns the time for which a name keeps referring to `ino` in the cluster, or to nothing.
+    /// Returns how long the kernel may rely on `name` referring to `ino` in the cluster, or on
+    /// `name` being absent if `ino` is `None`.
     fn name_ttl(&self, dir: InodeId, name: &[u8], ino: Option<InodeId>) -> Duration {
         let cached = self.client.metadata_cache().entry(dir, name);
         let cached = cached.filter(|cached| cached.value == ino);
         self.timeout(cached.map(|cached| cached.remaining))
     }
 
-    /// Lends the kernel a dentry with the attributes of its inode.
+    /// Builds the reply for a name and the attributes of its inode. Chooses the timeouts of both,
+    /// and records the loan.
     pub(crate) fn lend_entry(
         &self,
         (dir, name): (InodeId, &[u8]),
@@ -166,15 +199,21 @@ impl KernelState {
         let now = MetadataCache::now();
         let cache = self.client.metadata_cache();
         let name_ttl = self.name_ttl(dir, name, Some(attr.ino));
-        // A rename would carry such a dentry to a name that this mount has no lease on.
+        // In a contended directory, names are leased one by one. The kernel may cache no dentry
+        // there, because a rename would move the dentry, with its timeout, to a name on which this
+        // mount has no lease.
         let is_contended = cache.is_contended(dir);
         let (entry_ttl, attr_ttl) = match state {
-            // The name would vanish with this process, whose successor could not invalidate it.
+            // The dentry is not cached. If this process crashed, the uncommitted name would be
+            // lost, and the process that takes over the mount would not know that it must
+            // invalidate it.
             NameState::Uncommitted => {
                 let attr_ttl = self.lend_uncommitted(&mut loans, (dir, name), attr.ino);
                 (Duration::ZERO, attr_ttl)
             }
-            // With attributes, a recall would have to wait until the kernel has certainly created the inode.
+            // Other clients are changing this directory, so the dentry is not cached (see the
+            // module documentation). Neither are the attributes: their recall would have to wait
+            // until the kernel has certainly created the inode.
             _ if attr.kind != FileKind::Directory && (is_contended || cache.is_shared(dir)) => {
                 return EntryReply::uncached(attr);
             }
@@ -199,12 +238,14 @@ impl KernelState {
         }
     }
 
-    /// Records that the kernel has named `ino` in a request.
+    /// Records that the kernel has sent a request for `ino`. That proves that the kernel has
+    /// created the inode, so an invalidation of its attributes need not be delayed.
     pub(crate) fn confirm_inode(&self, ino: InodeId) {
         self.loans.lock().confirm_inode(ino);
     }
 
-    /// Records that the kernel is about to move a dentry, which keeps its timeout.
+    /// Records that a rename is about to move a dentry. The dentry keeps its timeout, so a recall
+    /// of the new name must find its loan.
     pub(crate) fn prepare_move(&self, from: (InodeId, &[u8]), to: (InodeId, &[u8])) {
         let from = DentryName::new(from.0, from.1);
         let to = DentryName::new(to.0, to.1);
@@ -220,14 +261,21 @@ impl KernelState {
         self.recall_entries(names, |_| false).await;
     }
 
-    /// Like [`Self::expire_entries`], but drops the dentries of the files for which `may_drop` holds.
+    /// Like [`Self::expire_entries`], but drops the dentries of the files for which `may_drop`
+    /// returns true. An expired dentry stays in the kernel and is looked up again before its next
+    /// use, whereas a dropped dentry is removed.
     ///
-    /// A thread that revalidates a dentry sets its timeout only when it runs again after the reply. On a
-    /// busy machine that can be after the expiry, which it then undoes. It cannot bring back a dentry that
-    /// was dropped. But the name may survive the recall, if the change fails, and dropping is then visible:
-    /// mounts on the name are detached, and `/proc` shows an open file as deleted.
+    /// Dropping is more reliable. A thread that revalidates a dentry sets the new timeout only when
+    /// it is scheduled after the reply. On a busy machine that can be after the expiry, and the new
+    /// timeout then undoes the expiry. The thread cannot bring back a dentry that was dropped.
     ///
-    /// An older kernel can only drop a dentry. For the same reason, the others are then left to time out.
+    /// But dropping has side effects: whatever is mounted on the name is detached, and `/proc`
+    /// shows an open file as deleted. Both would be wrong if the change that caused the recall
+    /// fails and the name survives. So a dentry is dropped only if there are no submounts, and
+    /// callers allow it only for files that are not open.
+    ///
+    /// An older kernel cannot expire a dentry. There, this method waits for the timeouts of the
+    /// dentries that may not be dropped.
     pub(crate) async fn recall_entries(
         &self,
         names: Vec<DentryName>,
@@ -294,8 +342,12 @@ impl KernelState {
         }
     }
 
-    /// Invalidates what the kernel has under the lease on `dir`, which has ended. Returns false instead if that
-    /// needs the lock on the directory, or many notifications. Those loans run out with the term.
+    /// Invalidates the file attributes that the kernel has cached under the lease on `dir`, which
+    /// has ended. Returns whether the lease can now be released.
+    ///
+    /// Does nothing and returns false if the kernel may have a dentry in `dir`, whose invalidation
+    /// would need the directory lock, or the attributes of more than [`RELEASED_FILES_MAX`] files.
+    /// Those loans then run out with the term.
     pub(crate) async fn recall_covered(&self, dir: InodeId) -> bool {
         let now = MetadataCache::now();
         let covered = self.loans.lock().covered_by(dir, RELEASED_FILES_MAX, now);
@@ -313,19 +365,21 @@ impl KernelState {
 
     /// Invalidates the attributes of an inode, including those in replies to earlier requests.
     pub(crate) fn invalidate_attr(&self, ino: InodeId) {
-        // A correction of the size ends with an invalidation.
+        // If a size correction blocks the invalidation, nothing is lost: every correction ends by
+        // invalidating the attributes.
         self.try_invalidate_attr(ino);
     }
 
-    /// Like [`Self::invalidate_attr`], but waits for a correction of the size to end. Otherwise the
-    /// invalidation would be left to that correction.
+    /// Like [`Self::invalidate_attr`], but guarantees that the attributes have been invalidated on
+    /// return. Waits if a size correction is in progress.
     pub(crate) async fn invalidate_attr_and_wait(&self, ino: InodeId) {
         while !self.try_invalidate_attr(ino) {
             sleep(INVALIDATION_PAUSE).await;
         }
     }
 
-    /// Like [`Self::invalidate_attr`]. Returns false if it has to be left to a correction of the size.
+    /// Like [`Self::invalidate_attr`]. Returns false if a size correction is in progress, which
+    /// will invalidate the attributes when it ends.
     pub(crate) fn try_invalidate_attr(&self, ino: InodeId) -> bool {
         let Some(kernel) = self.kernel.get() else {
             return true;
@@ -350,9 +404,11 @@ impl KernelState {
     pub(crate) async fn extend_size(&self, ino: InodeId, old_size: u64, size: u64) {
         self.notify_blocking(ino, move |kernel| {
             kernel.extend_size(ino, size);
-            // A write beyond the old size may have come first. The kernel then took the rest of the old last
-            // page for a hole and filled it with zeros, although another mount has written those bytes.
-            // The notification has also left an empty page, which would be read without read-ahead.
+            // A local write beyond the old size may have preceded the notification. The kernel then
+            // took the rest of the old last page for a hole and filled it with zeros, although
+            // another mount has written those bytes. The notification has also left an empty page
+            // in the cache, which the kernel would read without read-ahead. Both pages must be
+            // dropped.
             kernel.invalidate_data(ino, old_size.min(size - 1));
         })
         .await;
@@ -368,7 +424,9 @@ impl KernelState {
         };
         let size_corrections = Arc::clone(&self.size_corrections);
         let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
-            // On this thread, so that the notification follows the permission immediately.
+            // The check runs on the blocking thread, so that the notification follows it
+            // immediately. If the task waited for a thread after the check, a size correction could
+            // begin in between.
             while !size_corrections.permit_invalidation(ino, Instant::now()) {
                 std::thread::sleep(INVALIDATION_PAUSE);
             }
@@ -380,7 +438,8 @@ impl KernelState {
     }
 }
 
-/// Sleeps until `time` on the clock of the metadata cache. A timer that is due would still yield.
+/// Sleeps until `time` on the clock of the metadata cache. If that time has passed, returns without
+/// creating a timer, because even an expired timer can yield to the scheduler.
 async fn sleep_until(time: Duration) {
     if let Some(remaining) = time.checked_sub(MetadataCache::now()) {
         sleep(remaining).await;

@@ -12,12 +12,19 @@
 //! The client's [`MetadataCache`](dfs_client::MetadataCache) is the only cache of names, attributes
 //! and layouts in the process.
 //!
-//! The components form layers: `kernel` (timeouts and invalidations), `context` (the client and the
-//! options), `open_inode` (open files and their commits), `scan` (prefetching), `dir` and `recalls`.
-//! `filesystem` creates them and delegates to them.
+//! The modules form layers, from the bottom up:
 //!
-//! Inode numbers are the cluster's and are never reused. Only bounded caches hold inodes that were
-//! merely looked up, so lookup counts need no bookkeeping.
+//! - `kernel` computes the timeouts of the kernel's caches and invalidates them. Its submodule
+//!   `heuristics` has every guess about what the kernel or a calling process is doing.
+//! - `context` gives the layers above it the client, the mount options and the kernel.
+//! - `file` has the state of open files and commits them, and `scan` prefetches for processes that
+//!   walk a directory.
+//! - `dir` serves directory listings, and `recalls` applies the leader's cache invalidations.
+//! - `filesystem` implements the operations, with one component for each group of system calls.
+//!
+//! Inode numbers come from the cluster and are never reused. An inode that was only looked up is
+//! held in bounded caches and nowhere else, so this crate does not need to track the kernel's
+//! lookup counts.
 //!
 //! ```no_run
 //! use dfs_types::InodeId;

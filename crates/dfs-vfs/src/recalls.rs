@@ -1,6 +1,10 @@
 //! Passes the leader's recalls on to the kernel and to open files.
 //!
-//! The change that has caused a recall waits until the next call of [`LeaseHolder::next_recalls`].
+//! A recall tells this mount that another client is about to change something that the mount caches
+//! under a lease. The client has already updated its metadata cache when it yields the recall. This
+//! module invalidates the kernel's copy, and makes open files fetch the change. The next call of
+//! [`LeaseHolder::next_recalls`] acknowledges the recall, and lets the other client's change
+//! proceed.
 
 use std::sync::Arc;
 
@@ -18,7 +22,8 @@ pub(crate) async fn serve(
 ) {
     loop {
         let recalls = holder.next_recalls().await;
-        // By then every timeout that the kernel had has run out.
+        // After one lease term, everything that the kernel had cached has timed out, so the recalls
+        // can be acknowledged even if an invalidation is stuck.
         drop(timeout(LEASE_TERM, apply(&mount, &inodes, &mut holder, recalls)).await);
     }
 }
@@ -36,7 +41,8 @@ async fn apply(
     for recall in recalls {
         match recall {
             Recall::Name(name) => {
-                // Another mount may be committing a file that both have created.
+                // If this mount has an uncommitted file under the name, another mount may have
+                // opened the same new file and be committing it.
                 changed_inodes.extend(inodes.uncommitted_names().get(name.dir, &name.name));
                 changed_names.push(name);
             }
@@ -45,7 +51,8 @@ async fn apply(
             // Open files get new leases at their next periodic refresh.
             Recall::Directory(dir) => revoked_dirs.push(dir),
             Recall::Subvolume(_) | Recall::All => {}
-            // The client has sent its log, and the kernel has followed it.
+            // The client has already sent its write-behind log to the leader. The kernel has made
+            // those changes itself, so its caches are current.
             Recall::Exclusive => {}
         }
     }

@@ -4,8 +4,8 @@
 //! files are about to be read, and `file_prefetcher` fetches their layouts and data in batches.
 //!
 //! Prefetching never changes what an operation returns: entries and layouts go to the client's
-//! metadata cache, and data is cached by chunk id. An operation waits for a prefetch that covers it,
-//! and sends its own request if that fails or is slow.
+//! metadata cache, and data is cached by chunk id. An operation waits for a prefetch that covers
+//! it, and sends its own request if that fails or is slow.
 
 mod detector;
 mod file_prefetcher;

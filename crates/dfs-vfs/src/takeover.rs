@@ -1,9 +1,11 @@
 //! Checkpoints of open files and directories for mount takeover.
 //!
-//! When the FUSE server dies, the kernel keeps using its handle numbers. So every handle is
-//! checkpointed with its inode, access mode, sticky error and lock owners, and every open inode
-//! with whether it is dirty and its size. The next server restores the handles, and treats the loss
-//! of dirty data like a failed commit (F6).
+//! The *server* is the process that answers the kernel's FUSE requests for a mount. After a crash
+//! or for an upgrade, a new server takes over the mount, and the kernel keeps using the handle
+//! numbers of the previous server. So every handle is checkpointed with its inode, access mode,
+//! sticky error and lock owners, and every open inode with its size and whether it is dirty. The
+//! next server restores the handles, and treats the loss of dirty data like a failed commit (rule
+//! F6 in `docs/semantics.md`).
 //!
 //! Directory name indexes are too expensive to checkpoint continuously, so they are recorded only
 //! on a clean shutdown.
@@ -75,7 +77,8 @@ pub(crate) enum CheckpointRecord {
     Root { ino: InodeId, last: LastAttr },
     /// The space of the cluster, for `df`.
     Space(FileSystemSpace),
-    /// Whether changes are logged, or their loss has not been acknowledged.
+    /// Whether the write-behind log has changes that a crash would lose, or has lost changes and no
+    /// application has acknowledged that yet.
     Deferred { is_at_risk: bool },
 }
 

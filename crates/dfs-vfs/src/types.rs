@@ -17,14 +17,15 @@ pub struct MountOptions {
     pub root: InodeId,
     /// Whether a file can be modified only through the handle that created it (F7).
     pub write_once: bool,
-    /// Maximum timeout of the kernel's names and attributes. A client that uses follower reads holds
-    /// no leases, and caches for this time. Zero disables all caching of metadata.
+    /// Maximum timeout of the kernel's names and attributes. A client that uses follower reads
+    /// holds no leases, and caches for this time. Zero disables all caching of metadata.
     pub attr_timeout: Duration,
     /// Interval between background commits of shared files; zero disables them.
     pub commit_interval: Duration,
     /// When other mounts see a new or rewritten file.
     pub visibility: Visibility,
-    /// Whether changes in directories that only this mount uses return before they are durable (F8).
+    /// Whether changes in directories that only this mount uses return before they are durable
+    /// (F8).
     pub write_behind: bool,
 }
 
@@ -196,8 +197,8 @@ impl EntryReply {
         }
     }
 
-    /// For a reply whose attributes the kernel adopts even if it has invalidated the inode since the
-    /// request.
+    /// Forbids the kernel to cache the attributes. This is needed, for example, for a reply whose
+    /// attributes the kernel adopts even if the inode was invalidated since the request.
     pub(crate) fn without_attr_ttl(self) -> Self {
         Self {
             attr_ttl: Duration::ZERO,

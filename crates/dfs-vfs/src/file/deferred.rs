@@ -1,5 +1,8 @@
-//! The changes whose system calls have returned before they were durable (F8): those in the client's
-//! log, and commits that have stalled with no caller left.
+//! Tracks the changes that are not durable although their system calls have returned: those in the
+//! client's write-behind log (F8), and commits that continue in the background after a timeout.
+//!
+//! No system call is waiting for such a change, so its failure is kept for the next fsync(2). A
+//! checkpoint record lets the next server report a loss of the log after a crash.
 
 use dfs_client::LogObserver;
 use parking_lot::Mutex;
@@ -39,7 +42,8 @@ impl DeferredChanges {
         self.error.lock().take().map_or(Ok(()), Err)
     }
 
-    /// Like [`Self::take_error`], but keeps the failure for an application.
+    /// Like [`Self::take_error`], but keeps the failure, so that an application's next fsync(2)
+    /// still reports it.
     pub(crate) fn peek_error(&self) -> Result<(), Error> {
         self.error.lock().clone().map_or(Ok(()), Err)
     }

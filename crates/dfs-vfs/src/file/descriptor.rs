@@ -1,4 +1,7 @@
-//! What an inode knows about each of its handles: the access mode and the sticky error (F6).
+//! What an open inode knows about each of its handles: the access mode and the sticky error.
+//!
+//! When a file loses uncommitted data, each of its handles gets a *sticky error*, which later
+//! system calls on that handle report (rule F6 in `docs/semantics.md`).
 
 use crate::{error::Error, types::OpenMode};
 
@@ -47,8 +50,9 @@ pub(crate) enum Syscall {
 ///
 /// A handle that writes at offsets fails until it is released, because continuing would commit a
 /// file with a gap. An appending handle reports the error once to each of write, fsync and close,
-/// so that a log outlives an outage. A reader reports it once, to fsync. After the loss of a lock on
-/// the file, every handle is *fenced*: all calls fail until it is released.
+/// so that a program can keep writing its log file after an outage. A reader reports the error
+/// once, to fsync. After the loss of a lock on the file, every handle is *fenced*: all calls fail
+/// until it is released.
 #[derive(Debug)]
 pub(crate) struct Descriptor {
     access: Access,

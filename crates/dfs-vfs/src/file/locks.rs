@@ -39,8 +39,8 @@ pub enum LockWait {
 /// The owners whose locks must be released on close. Some may have unlocked already.
 #[derive(Debug, Default)]
 struct LockOwners {
-    /// The handle through which each owner last locked. Earlier handles may stay open in its child
-    /// processes.
+    /// The handle through which each owner last locked. Only the close of that handle releases the
+    /// owner's locks, because handles that it used earlier may stay open in its child processes.
     last: HashMap<LockOwnerKey, u64>,
     /// The owners of each handle, with their checkpoint entries.
     by_handle: HashMap<u64, HashMap<LockOwnerKey, CheckpointEntry>>,
@@ -95,9 +95,9 @@ pub(crate) fn whole_file(class: LockClass, owner: u64) -> LockRequest {
     }
 }
 
-/// During a new leader's grace period no locks are granted, until the clients that may hold any have
-/// reclaimed theirs or their sessions have expired. This is reported as EAGAIN, which applications handle, instead
-/// of EIO.
+/// Converts the error of a lock request. A new leader grants no locks during its grace period,
+/// which lasts until the clients that may hold locks have reclaimed them or their sessions have
+/// expired. That is reported as EAGAIN, which applications handle, instead of EIO.
 fn lock_error(error: dfs_client::Error) -> Error {
     match error.code() {
         ErrorCode::Overloaded => Error::LockGracePeriod,
@@ -158,8 +158,9 @@ impl LockTable {
 
     /// Makes lock requests for `ino` wait until the result is dropped, if `handle` may have locks.
     ///
-    /// close(2) returns without waiting for the RELEASE request, which commits and then unlocks. A program that
-    /// reopens the file and locks it without blocking, as HDF5 does, would otherwise conflict with itself.
+    /// close(2) returns without waiting for the RELEASE request, which commits and then unlocks. A
+    /// program that reopens the file and locks it without blocking, as HDF5 does, would otherwise
+    /// conflict with itself.
     pub(crate) fn begin_close(&self, handle: u64, ino: InodeId) -> Option<ClosingHandle<'_>> {
         self.has_handle(handle).then(|| ClosingHandle {
             table: self,
@@ -236,10 +237,12 @@ impl LockTable {
         // Keep each checkpoint entry until its lock is released, so that the next server releases
         // it after a crash.
         for (owner, _entry) in owners {
-            // The kernel sends RELEASE in the background, and derives the owner of a flock(2) lock from the
-            // address of the open file, which the next open file usually gets too. If this task decided first
-            // and unlocked afterwards, a lock request through that file could come in between. The unlock would
-            // then release the new lock, and another mount would acquire it while the program relies on it.
+            // The check and the unlock must be one step. The kernel sends RELEASE in the
+            // background, and derives the owner id of a flock(2) lock from the address of the open
+            // file, which the next open file usually reuses. If this task checked first and
+            // unlocked afterwards, a lock request through the next file could come in between, with
+            // the same owner id. The unlock would then release the new lock, and another mount
+            // could acquire it while the program relies on it.
             let is_last = || self.owners.lock().remove(handle, owner);
             let (ino, class, number) = owner;
             let request = whole_file(class, number);

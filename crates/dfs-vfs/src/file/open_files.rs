@@ -23,10 +23,11 @@ pub(crate) struct FileHandle {
     opener: u32,
     /// Holds the read-ahead state. Created by the first read.
     reader: OnceLock<FileReader>,
-    /// The inode's page epoch when it was opened. Any request with this handle proves that the
-    /// kernel has dropped older pages.
+    /// The inode's page epoch (see `open_inode`) at the time the handle was opened. Any request
+    /// with this handle proves that the kernel has dropped the pages of earlier epochs.
     page_epoch: u64,
-    /// Present for a writer.
+    /// For a writer, keeps space set aside for the file's writes, so that they can continue through
+    /// an outage.
     _grant_keeper: Option<GrantKeeper>,
 }
 

@@ -1,4 +1,13 @@
-//! An inode that is open on this mount: one content, one state, and any number of handles (F1).
+//! The regular files that are open on this mount. All handles of a file share one content and one
+//! state, so they see each other's writes at once (rule F1 in `docs/semantics.md`).
+//!
+//! A *commit* makes the changes of a file durable and visible to other mounts. A *refresh* fetches
+//! the commits of other mounts. The *log* is the client's queue of changes that have returned to
+//! the application but are not committed yet, with the mount option `write_behind`. The *previous
+//! server* is the process that served this mount before a takeover (see `takeover`).
+//!
+//! The *page epoch* of a file is a counter that grows whenever the pages in the kernel's cache
+//! become stale. Comparing epochs shows whether an invalidation is still needed.
 //!
 //! [`OpenInode`] drives the state machine of `file_state` and keeps the kernel's page cache
 //! coherent with its [`ClusterFile`]. Invariants:
@@ -7,10 +16,11 @@
 //!   file leaves `Clean` before its content changes, so a crash never loses data unnoticed.
 //! - No lock that a read or write needs is held while the kernel invalidates pages, because the
 //!   kernel waits for reads and writes of those pages.
-//! - The kernel learns that another mount has made the file grow only after it has dropped its pages,
-//!   and only from [`OpenInode::catch_up_kernel`]. Its last page is padded with zeros. Given a larger
-//!   size in a reply, the kernel adopts that first and drops the pages afterwards, so a concurrent
-//!   reader would take the padding for content.
+//! - When another mount makes the file grow, the kernel learns the new size only from
+//!   [`OpenInode::catch_up_kernel`], which first makes it drop its pages. The kernel's copy of the
+//!   old last page is padded with zeros. If a reply carried the larger size, the kernel would adopt
+//!   the size first and drop the pages afterwards, and a concurrent reader would take the padding
+//!   for content.
 
 use std::{
     collections::BTreeMap,
@@ -58,15 +68,17 @@ use crate::{
 const REFRESH_WAIT: Duration = Duration::from_secs(1);
 /// Minimum interval at which open files without a lease are refreshed.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// A recall precedes its change, so a file is refreshed until it has a lease again. This is the delay
-/// before the first attempt; each further one is twice as long.
+/// Delay before the first refresh after a recall. It doubles with each further attempt. A recall
+/// arrives before the change that it announces, so one refresh may be too early, and the file is
+/// refreshed until it has a lease again.
 const RECALL_DELAY: Duration = Duration::from_millis(2);
-/// Number of these attempts, after which the periodic refresh takes over.
+/// Number of refreshes after a recall. After that, the periodic refresh takes over.
 const RECALL_ATTEMPTS: u32 = 8;
-/// How long getattr and open(2) wait for the kernel to drop stale pages and to accept a larger size.
-/// That waits for reads in progress, and one may be stuck on an unresponsive storage node.
+/// How long getattr and open(2) wait for the kernel to drop stale pages and to accept a larger
+/// size. That waits for reads in progress, and one may be stuck on an unresponsive storage node.
 const KERNEL_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of commits for one reader of a file to which more is appended during each of them.
+/// Maximum number of commits in one call of [`OpenInode::settle_appends`]. Without a limit, a
+/// writer that keeps appending could block a reader forever.
 const SETTLE_ATTEMPTS: u32 = 3;
 /// Maximum number of open files that are refreshed concurrently in the background.
 const REFRESHES_MAX: usize = 32;
@@ -74,7 +86,7 @@ const REFRESHES_MAX: usize = 32;
 /// The policy for dirty data whose commit misses its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StalledCommit {
-    /// The file fails (F6).
+    /// The file fails: its dirty data goes to the trash, and its handles report the error (F6).
     Fail,
     /// The data is kept and committed when the cluster returns.
     Keep,
@@ -83,7 +95,8 @@ pub(crate) enum StalledCommit {
 /// The open inodes of one mount, with the names of the uncommitted ones.
 pub(crate) struct OpenInodes {
     mount: Arc<MountContext>,
-    /// An inode removes its entry when it is dropped, so none may be dropped under this lock.
+    /// An [`OpenInode`] takes this lock to remove its entry when it is dropped. Dropping one while
+    /// the lock is held would deadlock.
     inodes: Mutex<BTreeMap<InodeId, Weak<OpenInode>>>,
     uncommitted_names: Mutex<UncommittedNames>,
     deferred: Arc<DeferredChanges>,
@@ -134,7 +147,8 @@ impl OpenInodes {
             inner.valid_epoch = file.content_epoch();
             if file.is_created() {
                 inner.kernel_size = self.pages.size_bounds(ino);
-                // A lookup that is in progress may not have found this inode.
+                // A concurrent lookup may have missed this open inode, and may give the kernel this
+                // size without recording it here.
                 inner.kernel_size.include(file.size());
             }
             // The reply to open(2) makes the kernel drop stale pages.
@@ -190,7 +204,8 @@ impl OpenInodes {
         }
     }
 
-    /// Returns the open inode of a regular file, with every commit of other mounts.
+    /// Returns the open inode of a regular file, and creates it if there is none. Its content
+    /// includes every commit that other mounts have finished.
     pub(crate) async fn fetch_inode(
         self: &Arc<Self>,
         ino: InodeId,
@@ -200,7 +215,8 @@ impl OpenInodes {
             None => {
                 let file = self.mount.client().open_file(ino).boxed().await?;
                 let inode = self.register(&file, FileState::Clean);
-                // A concurrent call may have registered an older state first.
+                // A concurrent call may have registered the inode first, with older content. In
+                // that case `update_attr` returns false, and the inode is refreshed below.
                 if inode.file().await?.update_attr(&file.attr()) {
                     return Ok(inode);
                 }
@@ -241,7 +257,8 @@ impl OpenInodes {
         }
     }
 
-    /// The content of a file that was never committed, which also holds its extended attributes.
+    /// Returns the client's file for `ino` if it has never been committed. The extended attributes
+    /// of such a file exist only there.
     pub(crate) async fn new_file(&self, ino: InodeId) -> Result<Option<ClusterFile>, Error> {
         match self.get(ino).filter(|inode| inode.is_new()) {
             Some(inode) => Ok(Some(inode.file().await?.clone())),
@@ -268,7 +285,8 @@ impl OpenInodes {
         }
     }
 
-    /// Like [`Self::check_reachable`], but never fails the retry of a system call.
+    /// Like [`Self::check_reachable`], but always succeeds if the kernel is already retrying the
+    /// system call, because a second ESTALE would reach the program.
     pub(crate) fn check_attempt(&self, attempt: Attempt, attr: &Attr) -> Result<(), Error> {
         let Attempt::First { thread } = attempt else {
             return Ok(());
@@ -283,8 +301,9 @@ impl OpenInodes {
         self.uncommitted_names.lock().remove(ino)
     }
 
-    /// Takes note of attributes from the cluster. Returns those that this mount shows, which the
-    /// caller passes to the kernel.
+    /// Passes attributes from the cluster to the open file, if there is one, and returns them with
+    /// this mount's uncommitted changes applied. Records that the kernel receives the result, so
+    /// the caller must put it into a reply.
     fn shown_attr(&self, mut attr: Attr) -> Attr {
         if attr.kind == FileKind::File {
             if let Some(inode) = self.get(attr.ino) {
@@ -296,8 +315,10 @@ impl OpenInodes {
         attr
     }
 
-    /// Makes `attr` fit for the reply to a setattr or link request. The kernel adopts such a reply even
-    /// if the inode was invalidated since the request, so it must be brought up to date first.
+    /// Updates the size in `attr` for the reply to a setattr or link request. The kernel adopts the
+    /// size in such a reply even if the inode was invalidated since the request, so
+    /// [`OpenInode::prepare_reply`] cannot keep a larger size from it. The kernel must drop its
+    /// stale pages first.
     pub(crate) async fn prepare_unconditional_reply(&self, attr: &mut Attr) -> Result<(), Error> {
         if let Some(inode) = self.get(attr.ino).filter(|inode| inode.handle_count() > 0) {
             attr.size = inode.attr_for_kernel().await?.size;
@@ -322,8 +343,9 @@ impl OpenInodes {
         self.mount.kernel().lend_entry((dir, name), attr, state)
     }
 
-    /// Refreshes the open files whose changes are not recalled, so that their pages and mappings follow
-    /// other mounts too (F5).
+    /// Periodically refreshes the open files that have no lease. No recall announces changes to
+    /// those files, so their cached pages and mappings would otherwise miss the commits of other
+    /// mounts (F5).
     pub(crate) async fn refresh_periodically(self: Arc<Self>) {
         loop {
             sleep(self.mount.options().attr_timeout.max(REFRESH_INTERVAL_MIN)).await;
@@ -363,12 +385,13 @@ pub(crate) struct OpenInode {
     file: OnceCell<ClusterFile>,
     _inherited_pin: Option<PinGuard>,
     inner: Mutex<InodeState>,
-    /// Shared by commits. `O_TRUNC` takes it exclusively, so that no earlier commit publishes the
-    /// emptied file.
+    /// Each commit holds a read lock. `O_TRUNC` takes the write lock, because a commit that was
+    /// requested before the truncation could otherwise publish the emptied file.
     commits: Arc<RwLock<()>>,
     /// Held while the kernel invalidates the pages.
     invalidating: tokio::sync::Mutex<()>,
-    /// The last request of this mount's kernel to change the size. Locked while it is in progress.
+    /// The last truncation through this mount that has reduced the kernel's size. Locked while any
+    /// change of the size is in progress.
     last_resize: tokio::sync::Mutex<Option<FinishedResize>>,
     fresh_readers: FreshReaders,
 }
@@ -385,22 +408,26 @@ struct FinishedResize {
 enum BackgroundRefresh {
     Idle,
     Running,
-    /// It waits for a cluster that has not responded promptly, so getattr does not wait as well.
+    /// The task is waiting for a cluster that has not responded promptly. Until it responds,
+    /// getattr returns the known attributes without waiting.
     Stalled,
 }
 
 struct InodeState {
     state: FileState,
     descriptors: BTreeMap<u64, (Descriptor, CheckpointEntry)>,
-    /// Records whether the state is dirty, and the upper bound in `kernel_size`. Empty until the file has a handle.
+    /// Records whether the state is dirty, and the upper bound in `kernel_size`. Empty until the
+    /// file has a handle.
     checkpoint: Option<CheckpointEntry>,
     /// Number of changes of the content that are in progress.
     changes: usize,
     /// The handle that began the latest change.
     last_writer: Option<u64>,
-    /// Number of failures so far. An operation that began before one cannot fail the file again.
+    /// Number of times that the file has failed. An operation reads this counter when it begins. If
+    /// the counter has changed when the operation fails, its data is already discarded, and it must
+    /// not discard what has been written since.
     failures: u64,
-    /// The lock losses that have been taken into account.
+    /// Position in the client's list of lost locks, up to which this file has been fenced.
     lock_losses: LockLossCursor,
 
     background_refresh: BackgroundRefresh,
@@ -415,11 +442,12 @@ struct InodeState {
     /// The page epoch at which the oldest of the current handles was opened. No reader can get at
     /// earlier pages, because the kernel drops them before open(2) returns.
     opened_epoch: u64,
-    /// The last page epoch in which the kernel was not missing any growth of the file. It follows the
-    /// changes of this mount by itself.
+    /// The last page epoch in which the kernel's size was known to include all growth by other
+    /// mounts. The kernel tracks growth by this mount's own writes without help.
     sized_epoch: Option<u64>,
     kernel_size: SizeBounds,
-    /// See [`OpenInode::record_written_page`].
+    /// Whether the kernel may have a partly written page beyond the end of the file. See
+    /// [`OpenInode::record_written_pages`].
     has_partial_page: bool,
 }
 
@@ -560,7 +588,8 @@ impl OpenInode {
         action
     }
 
-    /// Commits a file whose last commit has stalled with no writer left, through an outage of any length.
+    /// Commits a file in the background after its commit has timed out and its last writer has been
+    /// closed. Keeps trying through an outage of any length.
     fn commit_in_background(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         let commit = async move {
@@ -597,7 +626,7 @@ impl OpenInode {
     /// # Errors
     /// ENOMEM if it cannot be checkpointed.
     pub(crate) fn add_handle(self: &Arc<Self>, handle: u64, access: Access) -> Result<(), Error> {
-        // An earlier failure does not concern the new handle.
+        // Process a pending failure first, so that only the existing handles get its error.
         self.check_failure();
         let log = &self.table.checkpoint_log;
         let descriptor = Descriptor::new(access);
@@ -663,7 +692,8 @@ impl OpenInode {
         descriptors.any(|(descriptor, _)| descriptor.is_writer() && !descriptor.is_broken())
     }
 
-    /// Whether a writer is still open that was open when a lock on the file was lost.
+    /// Whether the file has a fenced writer: a writable handle that was open when a lock on the
+    /// file was lost.
     pub(crate) fn has_fenced_writer(self: &Arc<Self>) -> bool {
         let inner = self.lock_after_fencing();
         let mut descriptors = inner.descriptors.values();
@@ -718,8 +748,9 @@ impl OpenInode {
         true
     }
 
-    /// Locks the state. If a lock on the file has been lost, first discards the dirty data and
-    /// fences every handle.
+    /// Locks the state. If a file lock on this inode has been lost, first discards the dirty data
+    /// and fences every handle, so that all its calls fail. Another mount may hold the lock by now,
+    /// and a commit from this mount could overwrite what that mount has written.
     fn lock_after_fencing(self: &Arc<Self>) -> MutexGuard<'_, InodeState> {
         let locks = self.mount.client().locks();
         loop {
@@ -739,7 +770,8 @@ impl OpenInode {
                 descriptor.fence(&error);
                 entry.set(self.handle_record(*handle, descriptor));
             }
-            // Reads must reach this process in order to fail.
+            // Make the kernel drop its pages. A read from the page cache would otherwise succeed
+            // without reaching the fenced handle.
             inner.page_epoch_offset += 1;
             self.discard_locked(inner);
         }
@@ -789,8 +821,8 @@ impl OpenInode {
         self.invalidate_stale_pages();
     }
 
-    /// Expires a name that the file has lost, in the background: the caller may hold the kernel's lock
-    /// on the directory.
+    /// Expires the dentry of a name that the file has lost. This runs in the background, because
+    /// expiring needs the kernel's lock on the directory, which the current request may hold.
     fn expire_entry(&self, (dir, name): &Dentry) {
         let mount = Arc::clone(&self.mount);
         let names = vec![DentryName::new(*dir, name)];
@@ -858,7 +890,8 @@ impl OpenInode {
             .begin_change(None, FileEvent::Replace(visibility))
             .await?;
         let outcome = change.file().replace_content().boxed().await;
-        // The loss has been discovered only now, and the file must not stay private.
+        // A file lock turns out to be lost after the state has already changed. Fail the file, so
+        // that it does not stay private.
         if let Err(error @ dfs_client::Error::LockLost { .. }) = &outcome {
             self.fail(change.failures, &error.clone().into());
         }
@@ -867,8 +900,9 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Prepares a truncation or fallocate(2). Another mount that shares a new file may have committed
-    /// data to it, to which the change then has to apply.
+    /// Prepares a truncation or fallocate(2) of a new file. If another mount has opened the same
+    /// new file and committed data to it, the change must apply to that data, so the file is
+    /// refreshed first.
     pub(crate) async fn prepare_layout_change(self: &Arc<Self>) -> Result<(), Error> {
         if self.is_new() && !self.file().await?.replaces_content() {
             self.ensure_current().await?;
@@ -876,10 +910,12 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Commits a truncation or fallocate(2) through `handle`, unless the file is private or has no name.
+    /// Commits a truncation or fallocate(2) through `handle`, unless the file is private or has no
+    /// name.
     ///
-    /// A commit applies its edits to whatever the file contains by then. If a truncation waited for the
-    /// next one, it would erase what other mounts have written and synced after the call had returned.
+    /// A commit applies its edits to whatever the file contains by then. If a truncation waited for
+    /// the next one, it would erase what other mounts have written and synced after the call had
+    /// returned.
     pub(crate) async fn commit_layout_change(self: &Arc<Self>, handle: u64) -> Result<(), Error> {
         let file = self.file().await?;
         if file.attr().nlink == 0 {
@@ -977,7 +1013,8 @@ impl OpenInode {
         commit.finish(outcome, on_stall)
     }
 
-    /// Leaves `commit` to the log of write-behind. Returns it if that is not possible.
+    /// Hands `commit` over to the write-behind log, which finishes it later. If the log cannot take
+    /// it, returns `commit`, and the caller must run it.
     async fn log_commit(
         &self,
         commit: RunningCommit,
@@ -987,7 +1024,8 @@ impl OpenInode {
         let mut unlogged = Some(commit);
         let on_commit = || -> CommitCallback {
             let commit = unlogged.take().expect("called at most once");
-            // The client reports a failure of its log as a whole.
+            // The result is not needed: the client reports a failure of the log for all logged
+            // changes together.
             Box::new(move |outcome| {
                 drop(commit.finish(outcome.map_err(Error::from), StalledCommit::Fail))
             })
@@ -1019,7 +1057,8 @@ impl OpenInode {
             );
             file.send_to_trash().boxed().await?;
         }
-        // A periodic commit does not cut between the parts of an append that the kernel has split.
+        // The kernel splits a large append into several requests. A commit between them would let
+        // another mount's append land in the middle, so `CommitMode::Periodic` waits for the rest.
         if event == FileEvent::Tick {
             Ok(file.commit(CommitMode::Periodic).await?)
         } else if self.has_appender_other_than(handle) {
@@ -1033,9 +1072,10 @@ impl OpenInode {
         }
     }
 
-    /// Saves a commit through `handle` from waiting for that handle's own append to continue.
+    /// Marks the last append as complete if it came through `handle`. The commit through that
+    /// handle would otherwise wait for a continuation that is not coming.
     fn complete_append_of(&self, handle: Option<u64>, file: &ClusterFile) {
-        // Held, so that no append of another handle begins in between.
+        // Keep the lock, so that no other handle begins an append between the check and the call.
         let inner = self.inner.lock();
         if handle.is_some() && inner.last_writer == handle {
             file.complete_append();
@@ -1096,7 +1136,8 @@ impl OpenInode {
                 let cached = cache.attr(self.ino);
                 cached.is_some_and(|cached| file.update_attr(&cached.value))
             }
-            // Another mount can commit a new file only under its name.
+            // Another mount can commit this new file only under its name, so the file is current
+            // while that name is known to be absent.
             Some(_) => {
                 let dentry = self.table.uncommitted_names().name_of(self.ino);
                 let cached = dentry.and_then(|(dir, name)| cache.entry(dir, &name));
@@ -1106,7 +1147,8 @@ impl OpenInode {
         }
     }
 
-    /// Whether this inode has every commit up to the next recall.
+    /// Whether this inode has every commit of other mounts, and a recall will announce the next
+    /// one. A file in a snapshot never changes, so it always counts as followed.
     fn is_followed(&self) -> bool {
         let followed = self.mount.cache().followed_attr(self.ino);
         let file = self.file.get().zip(followed);
@@ -1119,7 +1161,8 @@ impl OpenInode {
         self.refresh_in_background(RECALL_ATTEMPTS);
     }
 
-    /// Refreshes the file until it is followed, but at most `attempts` times.
+    /// Refreshes the file in a background task until [`Self::is_followed`] is true, but at most
+    /// `attempts` times.
     fn refresh_in_background(self: &Arc<Self>, attempts: u32) {
         let mut inner = self.inner.lock();
         if inner.state == FileState::Unnamed || inner.background_refresh != BackgroundRefresh::Idle
@@ -1142,7 +1185,9 @@ impl OpenInode {
                 if let Err(error) = &outcome {
                     tracing::debug!(ino = inode.ino.0, %error, "cannot refresh an open file");
                 }
-                // Locked first, so that a recall either is noticed here or starts another task.
+                // Lock before checking `is_followed`. A recall that arrived between the check and
+                // the change to `Idle` would find this task running and start no other, and the
+                // file would stay outdated.
                 let mut inner = inode.inner.lock();
                 if outcome.is_err() || attempt == attempts || inode.is_followed() {
                     inner.background_refresh = BackgroundRefresh::Idle;
@@ -1160,7 +1205,8 @@ impl OpenInode {
         }
     }
 
-    /// Fetches the commits of other mounts (F5). The caller must see to the kernel's caches.
+    /// Fetches the commits of other mounts (F5). The caller must then invalidate the kernel's
+    /// caches.
     pub(crate) async fn refresh(self: &Arc<Self>) -> Result<(), Error> {
         self.refresh_for(None).await
     }
@@ -1194,8 +1240,8 @@ impl OpenInode {
         }
     }
 
-    /// Like [`Self::refresh`], but sends no request if `current`, the attributes that the leader has
-    /// just reported, show that the content is unchanged.
+    /// Like [`Self::refresh`], but sends no request if `current`, the attributes that the leader
+    /// has just reported, show that the content is unchanged.
     pub(crate) async fn revalidate(self: &Arc<Self>, current: Option<Attr>) -> Result<(), Error> {
         self.check_failure();
         if !matches!(self.state(), FileState::Failed | FileState::Lost)
@@ -1208,7 +1254,9 @@ impl OpenInode {
         self.refresh().await
     }
 
-    /// Takes note of attributes from the cluster, and returns those that this mount shows.
+    /// Merges attributes from the cluster into the file, and returns the attributes that this mount
+    /// shows. If `attr` belongs to newer content, starts a refresh. Until that has finished, a file
+    /// that is in use keeps the attributes of its old content.
     pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
         let Some(file) = self.file.get() else {
             return attr;
@@ -1227,9 +1275,13 @@ impl OpenInode {
         }
     }
 
-    /// Prepares a reply with the size `size` that cannot wait for [`Self::catch_up_kernel`]. If that is
-    /// due, this invalidates the attributes. The kernel then ignores those in the replies to all earlier
-    /// requests, and sends a getattr request when it needs them.
+    /// Prepares a reply that contains the size `size` and cannot wait for
+    /// [`Self::catch_up_kernel`].
+    ///
+    /// If the kernel has stale pages or too small a size, it must not adopt `size` yet (see the
+    /// module documentation), so this invalidates the attributes. The kernel then ignores the
+    /// attributes in the replies to all earlier requests, and sends a getattr request when it needs
+    /// them.
     fn prepare_reply(&self, size: u64) {
         if !(self.is_kernel_behind() && self.mount.kernel().try_invalidate_attr(self.ino)) {
             self.record_kernel_size(size);
@@ -1239,9 +1291,10 @@ impl OpenInode {
     /// Returns the attributes. If they may be outdated and the cluster does not respond promptly,
     /// returns the known ones, so that open files stay usable during an outage.
     ///
-    /// `reader` is the handle of a read that has reached the end of the file. With [`Visibility::Live`],
-    /// the kernel asks before any read for which it lacks valid attributes. Such a read waits for the
-    /// cluster, because a job must not compute with old data just because the leader is slow.
+    /// `reader` is the handle of a read that has reached the end of the file. With
+    /// [`Visibility::Live`], the kernel asks before any read for which it lacks valid attributes.
+    /// Such a read waits for the cluster, because a job must not compute with old data just because
+    /// the leader is slow.
     pub(crate) async fn getattr(self: &Arc<Self>, reader: Option<u64>) -> Result<AttrReply, Error> {
         self.settle_appends().await;
         if reader.is_some() && self.mount.options().visibility == Visibility::Live {
@@ -1260,12 +1313,15 @@ impl OpenInode {
     /// Returns the attributes for a reply, after waiting briefly for [`Self::catch_up_kernel`].
     async fn attr_for_kernel(self: &Arc<Self>) -> Result<Attr, Error> {
         let file = self.file().await?;
-        // Read first, because the check says nothing about content that is adopted after it.
+        // Read the attributes before the check. A concurrent refresh could otherwise make the file
+        // grow after the check, and the reply would carry a size for which the kernel is not
+        // prepared.
         let mut attr = file.attr();
         if self.is_kernel_behind() {
             match self.catch_up_kernel_briefly(file).await {
                 Some(known_to_kernel) => attr = known_to_kernel,
-                // stat(2) gets the attributes from the reply although the kernel does not keep them.
+                // The kernel still has stale pages, so make it ignore this reply. stat(2) returns
+                // the attributes in the reply even if the kernel does not cache them.
                 None if self.has_stale_readable_pages(&self.inner.lock()) => {
                     self.mount.kernel().invalidate_attr(self.ino);
                 }
@@ -1278,9 +1334,11 @@ impl OpenInode {
 
     /// Commits appended data that a reader on this mount is about to learn of.
     ///
-    /// The commit puts it after whatever other mounts have appended meanwhile. A reader such as `tail -f`
-    /// that had seen it at its provisional offset would skip the lines of those mounts, and print these
-    /// again. Every write invalidates the size in the kernel, so such a reader first asks for attributes.
+    /// An uncommitted append has only a provisional offset: the commit places it after whatever
+    /// other mounts have appended meanwhile. If a reader such as `tail -f` saw the data at its
+    /// provisional offset, it would skip the lines of the other mounts and then print this mount's
+    /// lines again. Every write invalidates the size in the kernel, so such a reader sends a
+    /// getattr request first, which calls this method.
     async fn settle_appends(self: &Arc<Self>) {
         let is_due = || {
             let inner = self.inner.lock();
@@ -1359,7 +1417,8 @@ impl OpenInode {
         self.change_kernel_size(&mut self.inner.lock(), |bounds| bounds.include(size));
     }
 
-    /// Records that the kernel sets the size to `size` bytes, because it has asked for that.
+    /// Records that the kernel's size is exactly `size` bytes, because the kernel has itself
+    /// requested a truncation to that size.
     fn record_resize(&self, inner: &mut InodeState, size: u64) {
         self.change_kernel_size(inner, |bounds| *bounds = SizeBounds::exactly(size));
         self.update_sized_epoch(inner);
@@ -1381,9 +1440,11 @@ impl OpenInode {
         self.mount.kernel().is_connected() && self.inner.lock().kernel_size.max() > size
     }
 
-    /// Advances `sized_epoch` if the kernel's size is known to be large enough. Returns whether it is.
+    /// Advances `sized_epoch` if the kernel's size is known to be large enough. Returns whether it
+    /// is.
     fn update_sized_epoch(&self, inner: &mut InodeState) -> bool {
-        // Read before the size, which may already belong to a later epoch.
+        // Read the epoch before the size. In the other order, a concurrent refresh could make the
+        // file grow in between, and the new epoch would be marked on the strength of the old size.
         let epoch = Some(self.page_epoch_in(inner));
         let size = self.file.get().map_or(u64::MAX, ClusterFile::size);
         if inner.sized_epoch != epoch && size <= inner.kernel_size.min() {
@@ -1433,7 +1494,8 @@ impl OpenInode {
     /// `end`, without taking the rest for zeros (see `size_correction`).
     ///
     /// # Errors
-    /// The kernel must repeat the request.
+    /// [`Error::ShortReadRejected`] if the kernel might ignore the size. It must repeat the
+    /// request.
     pub(crate) async fn permit_short_read(
         self: &Arc<Self>,
         handle: u64,
@@ -1441,7 +1503,9 @@ impl OpenInode {
         end: u64,
         caller: Caller,
     ) -> Result<(), Error> {
-        // The kernel ignores the size that a READ reveals while it is changing the size itself.
+        // The kernel ignores the size that a READ reveals while a truncation through this mount is
+        // in progress. So wait for the truncation, and then give its thread time to process the
+        // reply. If that same thread is reading now, it has already done so.
         let last_resize = *self.last_resize.lock().await;
         if let Some(resize) = last_resize
             && (resize.thread != caller.pid || caller.pid == 0)
@@ -1471,12 +1535,13 @@ impl OpenInode {
         }
     }
 
-    /// Records a write to the pages with the bytes `pages`.
+    /// Records a write to the pages that cover the byte range `pages`.
     ///
-    /// After a write to a part of a page, the kernel keeps that page without knowing the rest of it. It then
-    /// reads the page without read-ahead, and so does not repeat a READ that [`Self::permit_short_read`]
-    /// rejects: the program would get EINTR or SIGBUS. The write dates such a READ until the next
-    /// invalidation, for which [`Self::expire_partial_page`] prepares.
+    /// After a write to a part of a page, the kernel keeps that page without knowing the rest of
+    /// its content. It later reads the page without read-ahead, and so does not repeat a READ that
+    /// [`Self::permit_short_read`] rejects: the program would get EINTR or SIGBUS. Recording the
+    /// write lets such a READ be answered until the next invalidation. Before that invalidation,
+    /// [`Self::expire_partial_page`] arranges for the page to be dropped.
     pub(crate) fn record_written_pages(&self, pages: Range<u64>) {
         let size = self.file.get().map_or(u64::MAX, ClusterFile::size);
         let corrections = self.mount.kernel().size_corrections();
@@ -1488,16 +1553,18 @@ impl OpenInode {
         }
     }
 
-    /// Marks the pages as stale if [`Self::record_written_pages`] has recorded one. Call it before the
-    /// attributes are invalidated, so that the next read finds no such page.
+    /// Marks the pages as stale if [`Self::record_written_pages`] has recorded a partly written
+    /// page. Call this before the attributes are invalidated, because a READ of that page could be
+    /// rejected afterwards.
     fn expire_partial_page(&self) {
         let mut inner = self.inner.lock();
         inner.page_epoch_offset += u64::from(std::mem::take(&mut inner.has_partial_page));
     }
 
     /// Drops the pages from byte `end` on, which a correcting reply pads with zeros. If the kernel
-    /// processes that reply late and ignores its size, the zeros would otherwise stay in the file. The
-    /// invalidation waits for the lock on those pages, so it follows the reply however late that is.
+    /// processes that reply late and ignores its size, the zeros would otherwise stay in the file.
+    /// The invalidation waits for the lock on those pages, so it follows the reply however late
+    /// that is.
     fn invalidate_padding(self: &Arc<Self>, end: u64) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {
@@ -1505,13 +1572,16 @@ impl OpenInode {
         });
     }
 
-    /// Makes up for the invalidations that a correction of the size holds, when it has ended.
+    /// Invalidates the attributes in the background once the size correction has ended. This
+    /// replaces the invalidations that were skipped during the correction.
     fn finish_size_correction(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {
             let kernel = inode.mount.kernel();
             kernel.invalidate_attr_and_wait(inode.ino).await;
-            // The pages of a rejected read-ahead remain, and would get only a single attempt.
+            // The pages of a rejected read-ahead stay in the cache without content. The kernel
+            // would read them one by one later, and would not repeat a rejected READ of them, so
+            // drop them.
             if inode.may_be_larger_in_kernel() {
                 inode.mark_pages_stale();
                 inode.invalidate_stale_pages();
@@ -1523,8 +1593,8 @@ impl OpenInode {
         inner.page_epoch_offset + self.file.get().map_or(0, ClusterFile::content_epoch)
     }
 
-    /// The page cache mode for a new handle of the file, and the page epoch to pass to
-    /// [`Self::confirm_pages`] once it has.
+    /// Returns whether the kernel must drop its pages when it opens a new handle of the file, and
+    /// the page epoch to pass to [`Self::confirm_pages`] once the kernel has done so.
     pub(crate) fn cache_mode(&self) -> (CacheMode, u64) {
         let inner = self.inner.lock();
         let epoch = self.page_epoch_in(&inner);
@@ -1580,7 +1650,8 @@ impl OpenInode {
         }
     }
 
-    /// Returns when every way of reading sees the known content, after a refresh for a lock or fsync(2).
+    /// Returns when read(2), mappings and all other ways of reading through the kernel see the
+    /// content that this mount knows. Called after the refresh for a lock or fsync(2).
     pub(crate) async fn update_kernel(self: &Arc<Self>) -> Result<(), Error> {
         let file = self.file().await?;
         self.invalidate_outdated_attr(file).await;
@@ -1611,7 +1682,8 @@ impl OpenInode {
         }
     }
 
-    /// Runs [`Self::catch_up_kernel`] in the background, and returns its result if that comes promptly.
+    /// Runs [`Self::catch_up_kernel`] in the background, and returns its result if that comes
+    /// promptly.
     async fn catch_up_kernel_briefly(self: &Arc<Self>, file: &ClusterFile) -> Option<Attr> {
         let (sender, result) = oneshot::channel();
         let inode = Arc::clone(self);
@@ -1623,12 +1695,13 @@ impl OpenInode {
         timeout(KERNEL_WAIT, result).await.ok()?.ok()
     }
 
-    /// Makes the kernel drop its stale pages, and then extends its size. Returns the attributes that it
-    /// has caught up with.
+    /// Makes the kernel drop its stale pages, and then extends its cached size. Returns the
+    /// attributes for which the kernel is now prepared.
     ///
-    /// The size needs a notification of its own. The kernel ignores the reply to a request during which
-    /// the inode was invalidated, and only read(2) and stat(2) ask for the size at all: a mapping,
-    /// execve(2), sendfile(2) and copy_file_range(2) stop at the cached one.
+    /// A getattr reply is not enough to extend the size, so this sends a notification. The kernel
+    /// ignores the reply to a request during which the inode was invalidated. Also, only read(2)
+    /// and stat(2) ask for the size at all: a mapping, execve(2), sendfile(2) and
+    /// copy_file_range(2) stop at the cached size.
     async fn catch_up_kernel(self: &Arc<Self>, file: &ClusterFile) -> Attr {
         let epoch = Some(self.cache_mode().1);
         let attr = file.attr();
@@ -1685,13 +1758,17 @@ impl ContentChange<'_> {
         self.file
     }
 
-    /// Ends the change with the client's result. A change for which there is no space fails alone.
-    /// Other errors fail the file if data is missing from it now, so that close(2) cannot commit it.
+    /// Ends the change with the client's result.
+    ///
+    /// If there is no space for the change, normally only this call fails. The whole file fails if
+    /// the change has timed out or an upload has failed, because data is then missing from the
+    /// file, and close(2) must not commit it.
     pub(crate) fn finish<T>(self, outcome: Result<T, dfs_client::Error>) -> Result<T, Error> {
         if let Err(error) = &outcome {
             let has_stalled = error.code() == ErrorCode::TimedOut
                 || matches!(error, dfs_client::Error::Stalled { .. });
-            // Nobody could add the rest later, so a write-once file appears whole or not at all.
+            // A write-once file cannot be completed after its commit, so it must be committed whole
+            // or not at all.
             let is_fragment = matches!(error, dfs_client::Error::SpaceRefused(_))
                 && self.inode.is_write_once()
                 && self.inode.state() == FileState::Private;
@@ -1705,7 +1782,8 @@ impl ContentChange<'_> {
         }
         let mut inner = self.inode.inner.lock();
         let size = self.file.size();
-        // Read after the size, which otherwise might include what another mount has added.
+        // Read the epoch after the size. In the other order, the size could include growth by
+        // another mount that the kernel does not know about.
         let is_followed = inner.sized_epoch == Some(self.inode.page_epoch_in(&inner));
         self.inode.change_kernel_size(&mut inner, |bounds| {
             bounds.include(size);
@@ -1757,7 +1835,8 @@ impl RunningCommit {
                 Ok(())
             }
             Err(error) => {
-                // What a process wrote is kept if it is killed while it waits (F2).
+                // If the request was cancelled, for example because the process was killed while it
+                // waited, the data that the process has written is kept (F2).
                 let keeps_data = on_stall == StalledCommit::Keep || cancellation::check().is_err();
                 if !keeps_data || self.file.failure().is_some() {
                     self.inode.fail(self.failures, &error);

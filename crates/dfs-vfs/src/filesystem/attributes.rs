@@ -1,8 +1,8 @@
 //! [`InodeAttributes`] reads and changes the attributes of inodes, and answers statfs(2).
 //!
 //! The attributes of an open file come from its [`OpenInode`], so that they include uncommitted
-//! changes. Those of other inodes come from the client's metadata cache or from the cluster. The size
-//! is changed by `FileIo`, because that changes the content too.
+//! changes. Those of other inodes come from the client's metadata cache or from the cluster. The
+//! size is changed by `FileIo`, because that changes the content too.
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
@@ -54,8 +54,9 @@ impl InodeAttributes {
 
     pub(super) async fn getattr(&self, ino: InodeId) -> Result<AttrReply, Error> {
         self.mount.kernel().confirm_inode(ino);
-        // A slow refresh keeps a closed file registered. Only open files may fall back to their
-        // last known attributes.
+        // An open inode returns its last known attributes if the cluster is slow, which is
+        // acceptable only for a file that is in use. A slow background refresh can keep the inode
+        // of a closed file registered, so being registered is not enough.
         if let Some(inode) = self.inodes.get(ino)
             && (inode.handle_count() > 0 || inode.state() != FileState::Clean)
         {
@@ -190,7 +191,9 @@ impl InodeAttributes {
                     &change,
                 )?;
             }
-            // Other mounts can open the old content, so permissions cannot wait for the commit.
+            // While the file is being rewritten, other mounts can still open its old content. A
+            // change of permissions must protect that content too, so it is sent now instead of
+            // with the commit.
             if inode.is_being_rewritten() && (change.mode.is_some() || change.changes_owner()) {
                 let permissions = SetAttr {
                     atime: None,
@@ -198,7 +201,9 @@ impl InodeAttributes {
                     ..change
                 };
                 let attr = self.send_attr_change(ino, permissions).await?.attr;
-                // Only an earlier uncommitted change still has to be overridden by the commit.
+                // A value that the file already shows need not be repeated in the commit. A value
+                // differs only if an earlier uncommitted change hides it, and the commit must then
+                // override that change.
                 change.mode.take_if(|mode| *mode == attr.mode);
                 change.uid.take_if(|uid| *uid == attr.uid);
                 change.gid.take_if(|gid| *gid == attr.gid);
@@ -229,7 +234,8 @@ impl InodeAttributes {
         Ok(())
     }
 
-    /// Begins a change for which the kernel does not say whether it clears set-id bits.
+    /// Begins a truncation, fallocate(2) or clone. The kernel does not say whether such a request
+    /// must clear the set-id bits, so they are cleared unless the caller is root.
     pub(super) async fn begin_unprivileged_write<'a>(
         &self,
         inode: &'a Arc<OpenInode>,
@@ -243,7 +249,8 @@ impl InodeAttributes {
     }
 
     pub(super) async fn clear_set_id(&self, ino: InodeId, caller: Caller) -> Result<(), Error> {
-        // Getattr may wait for the kernel to drop pages, which the write of the caller has locked.
+        // Avoid `getattr` for an open file. It may wait for the kernel to drop pages, and the
+        // caller's write has locked some of those pages.
         let attr = match self.inodes.get(ino) {
             Some(inode) => inode.refreshed_file(None).await?.attr(),
             None => self.getattr(ino).await?.attr,

@@ -57,7 +57,8 @@ impl ExtendedAttributes {
 
     /// Returns whether an inode has ACLs or capabilities, usually without an RPC.
     ///
-    /// This does not use [`Self::getattr`], which records that the kernel receives its result.
+    /// For files this avoids [`InodeAttributes::getattr`], which assumes that its result is sent to
+    /// the kernel and records that.
     async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
         if let Some(inode) = self.inodes.get(ino) {
             return Ok(inode.refreshed_file(None).await?.attr().xattrs);
@@ -65,7 +66,8 @@ impl ExtendedAttributes {
         if let Some(attr) = self.mount.cache().permissions(ino) {
             return Ok(attr.xattrs);
         }
-        // These directories have attributes even during an outage, or after their removal.
+        // `getattr` has fallbacks for these directories: it answers for the root during an outage,
+        // and for an open directory after its removal.
         if ino == self.mount.options().root || self.dirs.contains(ino) {
             return Ok(self.attributes.getattr(ino).await?.attr.xattrs);
         }
@@ -122,7 +124,8 @@ impl ExtendedAttributes {
         if name == DEFAULT_ACL_XATTR {
             decode_acl(value)?;
         }
-        // A later commit of an earlier write or chown(2) would remove the capabilities again.
+        // A write or chown(2) removes file capabilities when it is committed. Commit such changes
+        // first, or they would remove the capabilities that are set now.
         if name == CAPABILITY_XATTR
             && let Some(inode) = self.inodes.get(ino)
         {
@@ -149,7 +152,8 @@ impl ExtendedAttributes {
         }
         let change = mode_change(acl.apply_to_mode(mode));
         if acl.is_minimal() && !attr.xattrs.has_access_acl {
-            // `cp -p` and `sed -i` set the mode of every file this way.
+            // The ACL only expresses permission bits, so a change of the mode is enough. `cp -p`
+            // and `sed -i` set the mode of every file this way.
             let changed = self.attributes.change_attr(ino, change).await?;
             self.inodes.check_attempt(attempt, &changed.attr)?;
         } else {
@@ -200,7 +204,8 @@ impl ExtendedAttributes {
         let attempt = self.mount.path_walks().begin_attempt(ino, caller);
         xattr::check_writable(name)?;
         check_not_snapshot(ino)?;
-        // `cp -a` removes the default ACL of every directory that it creates.
+        // Removing an absent ACL needs no RPC. `cp -a` does that for every directory that it
+        // creates.
         if matches!(name, ACCESS_ACL_XATTR | DEFAULT_ACL_XATTR)
             && self.xattr_presence(ino).await?.excludes(name)
         {

@@ -1,7 +1,7 @@
 //! [`FileIo`] reads and changes the content of open files.
 //!
-//! The client's `ClusterFile` holds the data. This module tells the [`OpenInode`] about each read and
-//! change, so that it can track whether the file is dirty and what the kernel has cached of it.
+//! The client's `ClusterFile` holds the data. This module tells the [`OpenInode`] about each read
+//! and change, so that it can track whether the file is dirty and what the kernel has cached of it.
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
@@ -98,8 +98,9 @@ impl FileIo {
                 outcome = verdict.await.and(outcome);
             }
         }
-        // Only after the verdict: an invalidation that overtook it would make this request look older than
-        // the last invalidation. It would be rejected, and the kernel does not repeat a partly written page.
+        // Invalidate only after `permit_short_read`. If the invalidation came first, this request
+        // would be older than the last invalidation, and would be rejected. The kernel does not
+        // repeat the read of a partly written page, so the program would get the error.
         open.inode().invalidate_stale_pages();
         outcome
     }
@@ -119,7 +120,8 @@ impl FileIo {
         offset: WriteOffset,
         data: &[u8],
     ) -> Option<Result<(), Error>> {
-        // The client applies a write of this size entirely or not at all.
+        // The client applies a write of up to this size entirely or not at all. A larger write
+        // could be partly applied when its future is dropped.
         if data.len() > WRITE_BYTES_MAX as usize {
             return None;
         }
@@ -137,7 +139,8 @@ impl FileIo {
         if let Err(error) = &outcome {
             open.inode().drop_rejected_write();
             if matches!(offset, WriteOffset::Mapped(_)) && error.errno() == libc::ENOSPC {
-                // The program may have exited long ago.
+                // The program that dirtied the page may have exited, so log the error and keep it
+                // for the next fsync(2).
                 tracing::warn!(ino = open.inode().ino().0, %error, "cannot write back a mapped page");
                 self.inodes.deferred().record_error(error);
             }
@@ -152,7 +155,9 @@ impl FileIo {
         data: &[u8],
     ) -> Result<(), Error> {
         let on_behalf_of = match offset {
-            // The kernel does not say whose mapping has dirtied the page.
+            // The kernel writes a mapped page back through any writable handle, and does not say
+            // which one has dirtied it. The write is rejected if it could come from a fenced
+            // handle. Otherwise it is accepted as long as any writer has not failed.
             WriteOffset::Mapped(_) if inode.has_fenced_writer() => {
                 return Err(dfs_client::Error::LockLost { ino: inode.ino() }.into());
             }
@@ -206,8 +211,8 @@ impl FileIo {
         attr.is_none_or(|attr| attr.mode & (libc::S_ISUID | libc::S_ISGID) != 0)
     }
 
-    /// Sets the size in place. Without a handle there will be no close, so it commits even a private
-    /// file.
+    /// Sets the size of the file. truncate(2) has no handle, and no close(2) will follow it, so in
+    /// that case even a private file is committed.
     pub(super) async fn truncate(
         &self,
         inode: &Arc<OpenInode>,

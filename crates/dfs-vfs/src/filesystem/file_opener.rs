@@ -1,7 +1,8 @@
 //! [`FileOpener`] opens and creates regular files.
 //!
-//! It brings the [`OpenInode`] up to date with the cluster, checks that the mount's credential and the
-//! write-once rule allow the access, applies `O_TRUNC`, and adds the new handle to [`OpenFiles`].
+//! It brings the [`OpenInode`] up to date with the cluster, checks that the mount's credential and
+//! the write-once rule allow the access, applies `O_TRUNC`, and adds the new handle to
+//! [`OpenFiles`].
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
@@ -97,7 +98,8 @@ impl FileOpener {
         }
         let handle = self.files.allocate();
         if !mode.modifies() {
-            // Before the kernel is told the size, which must belong to the version that is read.
+            // Register the reader before the kernel is told the size. A rewrite that was adopted in
+            // between would make the program read new content with the old size.
             inode
                 .fresh_readers()
                 .add(handle, CallingThread::new(caller.pid));
@@ -141,7 +143,9 @@ impl FileOpener {
         {
             CreateOutcome::Created(file) => file,
             CreateOutcome::Joined(file) => {
-                // The reservation lacks later changes of the mode, so it grants others no access.
+                // Another mount is creating this file. The leader's reservation of the name has
+                // only the initial mode, and that mount may have restricted the mode since. So only
+                // the owner and root may open the file.
                 let attr = file.attr();
                 let is_trusted = caller.uid == 0 || caller.uid == attr.uid;
                 if !is_trusted || !permissions::may_open(&attr, open, caller) {
@@ -235,8 +239,9 @@ impl FileOpener {
             .create_unnamed(&dir, new)
             .boxed()
             .await?;
-        // No other mount can append to this file, so its appends can be positional. That avoids
-        // implicit commits, after which it could not be linked.
+        // No other mount can append to this file, so appends can be treated as writes at a fixed
+        // offset. Real appends can force an early commit, after which the file could no longer be
+        // given a name.
         file.replace_content().boxed().await?;
         if let Some(acl) = initial.access_acl {
             file.setxattr(ACCESS_ACL_XATTR, &acl.encode(), XattrMode::Any)
@@ -291,12 +296,15 @@ impl FileOpener {
         let access = Access::of(mode, origin);
         inode.add_handle(handle, access)?;
         let begin_content = async {
-            // A new file is replaced too, because another mount that shares it may commit first.
+            // `O_TRUNC` applies to a new file too, because another mount may have opened the same
+            // new file and may commit data to it first.
             if mode.truncates() {
                 inode.replace(self.visibility(&attr, mode)).await?;
             }
             if origin == Origin::Emptied && self.mount.options().visibility == Visibility::Live {
-                // This event leaves a write-once file private, and a file without a name uncommitted.
+                // With `visibility=live`, other mounts must see the file before open(2) returns.
+                // `SyncShared` does not commit a write-once file, which stays private, or a file
+                // without a name.
                 let commit = inode.commit(FileEvent::SyncShared, Some(handle), StalledCommit::Fail);
                 commit.boxed().await?;
             }

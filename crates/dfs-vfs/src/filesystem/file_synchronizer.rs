@@ -1,9 +1,9 @@
-//! [`FileSynchronizer`] implements the calls at which a mount publishes its changes and picks up those
-//! of other mounts: close, fsync, lock and unlock.
+//! [`FileSynchronizer`] implements the calls at which a mount publishes its changes and picks up
+//! those of other mounts: close, fsync, lock and unlock.
 //!
-//! File locks belong here because they are tied to commits. A file is committed before a lock on it is
-//! released, and refreshed after a lock is acquired, so that each holder sees what the previous holder
-//! has written.
+//! File locks belong here because they are tied to commits. A file is committed before a lock on it
+//! is released, and refreshed after a lock is acquired, so that each holder sees what the previous
+//! holder has written.
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
@@ -72,7 +72,8 @@ impl FileSynchronizer {
             inode.commit(event, Some(handle), StalledCommit::Fail).await
         };
         inode.report(handle, call).and(outcome)?;
-        // A program that is told of success may remove what it has copied.
+        // Also fail if the write-behind log has lost changes. A program such as `mv` removes its
+        // source once close(2) succeeds, although the directory of the copy may have been lost.
         Ok(self.mount.client().check_log()?)
     }
 
@@ -242,8 +243,8 @@ impl FileSynchronizer {
             .lock(handle, ino, request, wait, cancelled)
             .boxed()
             .await?;
-        // On failure the lock stays until unlock or close, because the owner may have held part of
-        // the range before.
+        // If the refresh fails, the lock is kept until unlock or close. Undoing it could release a
+        // part of the range that the owner held before this call.
         let inode = open.inode();
         if inode.state() == FileState::Unnamed {
             return Ok(());

@@ -102,8 +102,9 @@ impl NameResolver {
         Ok(self.inodes.entry_reply(parent, name, outcome?))
     }
 
-    /// Looks up `.` or `..`. A directory outside a subtree mount is stale. A file has no parent
-    /// pointer, so its position cannot be checked.
+    /// Looks up `.` or `..`, which the kernel does to resolve a file handle. Fails with ESTALE for
+    /// a directory outside the mounted subtree. A file has no pointer to its parent, so the same
+    /// check is not possible for files.
     async fn lookup_by_number(&self, ino: InodeId, name: &[u8]) -> Result<EntryReply, Error> {
         let root = self.mount.options().root;
         let target = if name == b".." && ino != root {

@@ -1,8 +1,8 @@
 //! [`NamespaceEditor`] creates, removes and renames directory entries.
 //!
-//! Most changes are one call of the client. The exceptions concern open files with content that other
-//! mounts cannot see yet. Such a file is committed before it is linked or renamed, and a file that has
-//! never been committed is unlinked without being created in the cluster.
+//! Most changes are one call of the client. The exceptions concern open files with content that
+//! other mounts cannot see yet. Such a file is committed before it is linked or renamed, and a file
+//! that has never been committed is unlinked without being created in the cluster.
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 

@@ -4,15 +4,17 @@ use dfs_types::{InodeId, SnapshotId};
 
 /// Maps between the inodes of the cluster and their numbers on one mount.
 ///
-/// A mount of a snapshot, or of a directory in one, shows the numbers of the originals. Backup tools
-/// compare them to find the files that have changed since the previous snapshot. Any other mount
-/// can contain several versions of a file, which must have different numbers.
+/// A mount of a snapshot, or of a directory in a snapshot, shows the inode numbers of the original
+/// files. Backup tools compare inode numbers to find the files that have changed since the previous
+/// snapshot. Any other mount can show several versions of a file through `.snapshot`, and those
+/// must have different numbers.
 #[derive(Clone, Copy, Debug)]
 pub struct InodeNumbering {
     root: InodeId,
 }
 
-/// The number of aliases of a directory. They use the bits in which the inodes of snapshots have a slot.
+/// The number of different aliases that a directory can have. An alias is numbered in the bits that
+/// hold the snapshot slot in the id of a snapshot's inode.
 const ALIASES: u64 = SnapshotId::SLOTS as u64 - 1;
 const ALIAS_SHIFT: u32 = 48;
 
@@ -22,8 +24,9 @@ impl InodeNumbering {
         dir.0 | (hash % ALIASES + 1) << ALIAS_SHIFT
     }
 
-    /// Whether `node` is a second node id of a directory, which the kernel was given because it could not
-    /// move the directory's dentry. Nothing may be cached under it.
+    /// Whether `node` is an alias: a second node id of a directory, which the kernel was given
+    /// because it could not move the directory's dentry. The kernel must not be allowed to cache
+    /// the attributes of an alias or the names in it.
     #[must_use]
     pub fn is_alias(node: u64) -> bool {
         !InodeId(node).is_snapshot() && node >> ALIAS_SHIFT != 0

@@ -23,8 +23,9 @@ pub(crate) struct KernelAttr {
     pub(crate) generation: u64,
 }
 
-/// Bounds of the size that the kernel has cached of a file, in bytes. The size itself is unknown,
-/// because the kernel ignores the attributes in a reply that has raced with an invalidation.
+/// Lower and upper bounds, in bytes, of the size that the kernel has cached for a file. The mount
+/// cannot know the exact value, because the kernel silently ignores the attributes in a reply that
+/// has raced with an invalidation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SizeBounds {
     min: u64,
@@ -76,7 +77,8 @@ struct CachedFile {
     /// The data version of the pages; `None` if they may be stale or the file is open.
     data_version: Option<u64>,
     attr: Option<KernelAttr>,
-    /// The open inode keeps the bounds while there is one.
+    /// The bounds of the kernel's size. While the file is open, its `OpenInode` has the current
+    /// bounds.
     size: Option<SizeBounds>,
 }
 
@@ -88,7 +90,8 @@ impl PageCacheTracker {
         Self(Mutex::new(LruCache::sparse(FILES_MAX)))
     }
 
-    /// Returns the data version of the cached pages of a file that is being opened.
+    /// Removes and returns the data version of the cached pages of a file that is being opened. Its
+    /// `OpenInode` tracks the pages from then on.
     pub(crate) fn take_version(&self, ino: InodeId) -> Option<u64> {
         self.0.lock().get_mut(&ino)?.data_version.take()
     }
@@ -100,8 +103,8 @@ impl PageCacheTracker {
         known.unwrap_or(SizeBounds::UNKNOWN)
     }
 
-    /// Records the data version of the cached pages of a file that is no longer open, and the bounds
-    /// of its size.
+    /// Records the data version of the cached pages of a file that is no longer open, and the
+    /// bounds of its size.
     pub(crate) fn record_close(&self, ino: InodeId, data_version: Option<u64>, size: SizeBounds) {
         let mut files = self.0.lock();
         let file = files.get_or_insert_mut(ino, CachedFile::default);

@@ -4,13 +4,16 @@
 //! is the first read of each handle. Opening a file is not an input, because the kernel may have
 //! its pages.
 //!
-//! A *run* is a series of reads in listing order. A thread's run may skip a few files, as one of
-//! several workers does, and continues at the first file of another directory, as a tree walker
-//! does. A page has a run too, for scans that start a process for each file. The window ahead of
-//! the reader is proportional to the run, which bounds the waste when the run ends.
+//! A *run* is a series of reads in listing order. Each thread has a run. It may skip a few files,
+//! because the thread may be one of several workers, and it continues at the first file of another
+//! directory, because the thread may be walking a tree. Each page has a run too, which detects
+//! scans that start a new process for each file. The number of files that are prefetched (the
+//! *window*) is proportional to the length of the run, which limits the wasted work when the run
+//! ends.
 //!
-//! A thread that keeps reading one directory in any order gets that directory from its beginning,
-//! provided that it fits into the cache. Larger directories would be evicted before their use.
+//! If a thread keeps reading files of one directory in any order, that directory is prefetched from
+//! its beginning, provided that it fits into the cache. The files of a larger directory would be
+//! evicted before they are read.
 
 use std::{collections::HashMap, num::NonZeroUsize};
 

@@ -53,7 +53,8 @@ impl FilePrefetcher {
     /// Records that `thread` begins to read a file, and starts a batch if one is due.
     pub(crate) fn record_read(self: &Arc<Self>, ino: InodeId, thread: u32) {
         let mut state = self.state.lock();
-        // The detector assumes that the files it returns are fetched. A run tolerates the gap.
+        // Skip the detector if no batch can start, because it assumes that the files it returns are
+        // fetched. A run continues even if the detector misses a few reads.
         if state.batches == BATCHES_MAX {
             return;
         }

@@ -22,7 +22,8 @@ use crate::context::MountContext;
 const DIRS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// Number of consecutive misses of ascending names that start a scan.
 const MISSES_MIN: u32 = 4;
-/// Number of misses of absent names after which the first page of names is fetched, and each further one.
+/// Number of lookups of absent names after which the first page of names is fetched. Each further
+/// page takes [`ABSENT_MISSES_NEXT`] such lookups.
 const ABSENT_MISSES_FIRST: u32 = 2;
 const ABSENT_MISSES_NEXT: u32 = 32;
 /// Number of pages of names after which a directory is too large to be worth knowing completely.
@@ -54,7 +55,8 @@ struct DirLookups {
     last_miss: Vec<u8>,
     /// Number of consecutive misses of ascending names, up to `last_miss`.
     misses: u32,
-    /// Number of misses of listed names, and of absent names, since the last request for such.
+    /// Number of misses of existing names since the last request for entries. `absent_misses`
+    /// counts the misses of absent names since the last request for names.
     listed_misses: u32,
     absent_misses: u32,
     /// Number of pages of names that were requested in a row.
@@ -85,7 +87,8 @@ struct EntryScan {
     limit: u32,
     completion: PrefetchCompletion,
     progress: PageProgress,
-    /// Hits are recorded on threads outside of the runtime.
+    /// The runtime on which to request the next page. A cache hit triggers that request, and may be
+    /// recorded on a thread outside the runtime.
     runtime: Handle,
 }
 

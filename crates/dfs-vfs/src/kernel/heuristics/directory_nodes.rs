@@ -1,20 +1,23 @@
 //! Keeps a directory reachable after another mount has moved it.
 //!
-//! The kernel has at most one dentry for a directory. When a lookup finds the directory in a new parent,
-//! the kernel moves that dentry, for which it tries to take the mount's rename lock and the lock of the
-//! old parent. If either is held, the lookup fails with ESTALE. The kernel repeats the system call once,
-//! and that can fail in the same way.
+//! The kernel has at most one dentry for a directory. When a lookup finds the directory in a new
+//! parent, the kernel moves that dentry, for which it tries to take the mount's rename lock and the
+//! lock of the old parent. If either is held, the lookup fails with ESTALE. The kernel repeats the
+//! system call once, and that can fail in the same way.
 //!
-//! A repeated lookup is therefore answered with an *alias*: a second node id for the directory, which the
-//! kernel takes for a new inode. The first lookup still gets the real id, because only a dentry that
-//! moves takes its mounts and the working directories of processes along.
+//! A repeated lookup is therefore answered with an *alias*: a second node id for the directory,
+//! which the kernel takes for a new inode and gives a new dentry. The first lookup still gets the
+//! real id. Moving the real dentry is better when it works, because the mounts below the directory
+//! and the working directories of processes move with it.
 //!
-//! The kernel does not say that a move has failed. A lookup counts as repeated if the same thread has just
-//! made it, and has sent no request for the directory since. The first reply has no attribute timeout, so
-//! nearly every use of the directory causes such a request.
+//! The kernel does not report that a move has failed. A lookup counts as repeated if the same
+//! thread has just made the same lookup, and has sent no request for the directory since. The reply
+//! to the first lookup has an attribute timeout of zero, so after a successful move nearly every
+//! use of the directory causes such a request.
 //!
-//! The kernel is lent no dentries in an alias and no attributes of one, so recalls concern only real ids.
-//! The subdirectories of an alias are aliases too, since their real dentries are below the old one.
+//! The kernel may cache neither the attributes of an alias nor the dentries in it, so recalls need
+//! to invalidate only real node ids. The subdirectories of an alias are aliases too, because their
+//! real dentries are still below the real dentry in the old parent.
 
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
@@ -27,9 +30,10 @@ use lru::LruCache;
 
 use crate::kernel::numbering::InodeNumbering;
 
-/// Number of directories whose position is remembered. The move of any other one is left to the kernel.
+/// Number of directories whose position is remembered. A directory that has been evicted gets no
+/// alias, even if the kernel fails to move its dentry.
 const DIRECTORIES_MAX: NonZeroUsize = NonZeroUsize::new(1 << 17).expect("not zero");
-/// Number of threads for which the kernel can be moving a dentry.
+/// Number of threads for which an attempted move is remembered.
 const THREADS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 /// Maximum time between a lookup and its repetition by the kernel.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
@@ -39,9 +43,9 @@ const DEPTH_MAX: usize = 2048;
 /// The node id under which a lookup presents a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DirectoryNode {
-    /// The real one.
+    /// The real node id. The kernel is not known to have the dentry anywhere else.
     Real,
-    /// The real one, whose dentry the kernel has to move.
+    /// The real node id. The kernel has to move the dentry from another parent.
     Moving,
     /// See [`alias`].
     Alias,
@@ -49,10 +53,11 @@ pub(super) enum DirectoryNode {
 
 #[derive(Clone, Copy)]
 struct Position {
-    /// Where the kernel has the real dentry.
+    /// The directory in which the kernel has the real dentry.
     parent: InodeId,
-    /// Where it has an alias. Answering with the real id there would remove the alias from the tree, and
-    /// getcwd(3) would fail inside it.
+    /// The directory in which the kernel has an alias. Lookups there keep getting the alias. A
+    /// reply with the real id would remove the alias from the kernel's tree, and getcwd(3) would
+    /// fail for a process that works inside it.
     alias_parent: Option<InodeId>,
 }
 
@@ -66,7 +71,8 @@ struct AttemptedMove {
 /// Where the kernel has the dentries of directories.
 pub(super) struct DirectoryPositions {
     positions: LruCache<InodeId, Position>,
-    /// The move whose outcome is unknown, by thread.
+    /// For each thread, the last move that the kernel has attempted, until it is known to have
+    /// succeeded.
     attempts: LruCache<u32, AttemptedMove>,
 }
 
@@ -78,7 +84,8 @@ impl DirectoryPositions {
         }
     }
 
-    /// Whether the kernel has the dentry of `dir` in another directory than `parent`, or an alias there.
+    /// Whether the kernel has the real dentry of `dir` in a directory other than `parent`, or has
+    /// an alias of `dir` in `parent`.
     pub(super) fn is_elsewhere(&self, dir: InodeId, parent: InodeId) -> bool {
         self.positions.peek(&dir).is_some_and(|position| {
             position.parent != parent || position.alias_parent == Some(parent)
@@ -94,15 +101,16 @@ impl DirectoryPositions {
         self.positions.put(dir, position);
     }
 
-    /// Records that this mount has moved `dir`. If it has moved an alias, the real dentry stays.
+    /// Records that this mount has renamed `dir`. If the rename went through an alias, the kernel
+    /// has moved only the alias, and the position of the real dentry is unchanged.
     pub(super) fn record_rename(&mut self, dir: InodeId, from: InodeId, to: InodeId) {
         if !self.is_elsewhere(dir, from) {
             self.record(dir, to);
         }
     }
 
-    /// Decides the reply to a lookup by `thread` that has found `dir` in `parent`. `may_alias` is asked
-    /// before an alias is created.
+    /// Decides the reply to a lookup by `thread` that has found `dir` in `parent`. `may_alias` is
+    /// asked before an alias is created.
     pub(super) fn resolve(
         &mut self,
         thread: u32,
@@ -136,20 +144,23 @@ impl DirectoryPositions {
             .any(|dir| dir == ancestor)
     }
 
-    /// Records a request of `thread` for the real node of `ino`, which proves that its move has succeeded.
+    /// Records a request of `thread` for the real node of `ino`. If the thread has attempted to
+    /// move the dentry of `ino`, the request proves that the move has succeeded.
     pub(super) fn confirm(&mut self, thread: u32, ino: InodeId) {
         if let Some(&AttemptedMove { dir, parent, .. }) = self.attempts.peek(&thread)
             && dir == ino
         {
             self.attempts.pop(&thread);
-            // Another thread may have been given an alias meanwhile, and be working in it.
+            // Keep `alias_parent`: another thread may have been given an alias meanwhile, and may
+            // be working in it.
             if let Some(position) = self.positions.peek_mut(&dir) {
                 position.parent = parent;
             }
         }
     }
 
-    /// Records that the kernel has dropped the alias `node`, which may be older than the current one.
+    /// Records that the kernel has dropped the alias `node`. Has no effect if the directory has
+    /// since been given an alias in another parent.
     pub(super) fn forget_alias(&mut self, node: u64) {
         let dir = InodeId(node).original();
         if let Some(position) = self.positions.peek_mut(&dir) {
@@ -160,8 +171,8 @@ impl DirectoryPositions {
     }
 }
 
-/// Returns the alias of `dir` in the node `parent`. It depends on the parent, so that the kernel does not
-/// have to move the dentry of an alias either.
+/// Returns the node id of the alias of `dir` in the node `parent`. The id depends on the parent, so
+/// that the kernel does not have to move the dentry of an alias when the directory moves again.
 pub(super) fn alias(dir: InodeId, parent: u64) -> u64 {
     let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(parent);
     InodeNumbering::alias(dir, hash)

@@ -1,12 +1,15 @@
-//! Lets a program that has just opened a file read one version of it, although another mount rewrites it.
+//! Lets a program that has just opened a file read one version of it, although another mount
+//! rewrites it.
 //!
-//! The kernel has one size and one set of pages for all descriptors of a file. If the mount adopted a
-//! rewrite between the `open()` and the last `read()` of a program, that program would get the new content
-//! cut at the old size, or the end of the new content after the old one. A local disk has the same race,
-//! but there the calls are microseconds apart, and here each of them may wait for the network.
+//! The kernel has one size and one set of pages for all descriptors of a file. If the mount
+//! switched to the rewritten content between the `open()` and the last `read()` of a program, that
+//! program would get the new content cut off at the old size, or the old content followed by the
+//! end of the new content. A local disk has the same race, but there the calls are microseconds
+//! apart, and here each call may wait for the network.
 //!
-//! The mount therefore adopts a rewrite only once the descriptors that are younger than [`FRESH_TIME`]
-//! are closed. Calls that must see the rewrite, such as the next `open()`, wait for that.
+//! The mount therefore *adopts* (switches to) a rewrite only when no *fresh* reader is left: a
+//! read-only handle that was opened less than [`FRESH_TIME`] ago. Calls that must see the rewrite,
+//! such as the next `open()`, wait until then.
 
 use std::time::Duration;
 
@@ -24,7 +27,8 @@ struct FreshReader {
     handle: u64,
     opener: CallingThread,
     until: Instant,
-    /// Whether its opener is itself waiting to see the rewrite.
+    /// Whether the thread that opened the handle is itself waiting to see the rewrite. The handle
+    /// then delays no other call.
     is_waiting: bool,
 }
 
@@ -53,9 +57,12 @@ impl FreshReaders {
         self.changed.notify_waiters();
     }
 
-    /// Decides about a rewrite, for a call that reads through the handle `reader` if it has one. Returns
-    /// false if that handle must not see the rewrite yet. Otherwise waits until no other thread than the
-    /// calling one is reading, but at most for [`FRESH_TIME`].
+    /// Returns whether the mount may adopt a rewrite for the current call. `reader` is the handle
+    /// through which that call reads, if any.
+    ///
+    /// Returns false if `reader` is fresh, because it must keep seeing the old content. Otherwise
+    /// waits until no other thread has a fresh reader, but at most for [`FRESH_TIME`], and returns
+    /// true.
     pub(crate) async fn admit_rewrite(&self, reader: Option<u64>) -> bool {
         if self
             .latest_end(|fresh| Some(fresh.handle) == reader)
@@ -64,7 +71,9 @@ impl FreshReaders {
             return false;
         }
         let limit = Instant::now() + FRESH_TIME;
-        // Two readers that both call fstat(2) first would otherwise wait for each other.
+        // The caller's own handles must not count while it waits. An fstat(2) request does not name
+        // its handle, so two fresh readers that both call fstat first would otherwise wait for each
+        // other.
         self.set_caller_waiting(true);
         loop {
             let changed = self.changed.notified();

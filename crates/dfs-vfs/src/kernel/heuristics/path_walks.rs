@@ -1,8 +1,9 @@
 //! [`PathWalkTracker`] follows the kernel's path resolution, thread by thread.
 //!
-//! It combines the three heuristics that interpret a series of lookups: `retried_calls`, `rename_race`
-//! and `directory_nodes`. They have to cooperate because the kernel retries a system call only once
-//! after ESTALE. If one heuristic has used up that retry, a second ESTALE would reach the program.
+//! It combines the three heuristics that interpret a series of lookups: `retried_calls`,
+//! `rename_race` and `directory_nodes`. They have to cooperate because the kernel retries a system
+//! call only once after ESTALE. If one heuristic has used up that retry, a second ESTALE would
+//! reach the program.
 
 use std::time::{Duration, Instant};
 
@@ -40,8 +41,8 @@ impl PathWalkTracker {
     /// Records the result of a lookup by `thread`, which is `None` if the lookup has failed.
     ///
     /// # Errors
-    /// ESTALE if the kernel must resolve the path again, because the thread may be in a rename(2) whose
-    /// source another mount has just moved to the target.
+    /// ESTALE if the kernel must resolve the path again, because the thread may be in a rename(2)
+    /// whose source another mount has just moved to the target.
     pub(crate) fn check_lookup(
         &self,
         thread: u32,
@@ -50,8 +51,10 @@ impl PathWalkTracker {
     ) -> Result<(), Error> {
         if self.rename_races.has_moved(thread, (parent, name), found)
             && let Some(attr) = found
-            // A rename between directories holds the lock that the kernel needs to move this dentry, so
-            // it is repeated anyway. Any other call needs its only retry in case the move fails.
+            // If the kernel has this directory's dentry in another parent, no ESTALE is returned
+            // here. A rename between directories holds the lock that the kernel needs to move the
+            // dentry, so the move fails and the kernel retries the rename anyway. Any other system
+            // call must keep its only retry in case the move fails.
             && !self.positions.lock().is_elsewhere(attr.ino, parent)
         {
             self.expect_retry(thread, attr.ino);
@@ -61,7 +64,8 @@ impl PathWalkTracker {
         Ok(())
     }
 
-    /// Records that `thread` is moving a file itself, so that finding it under the new name is no race.
+    /// Records that `thread` is moving a file itself, so that finding it under the new name is no
+    /// race.
     pub(crate) fn begin_rename(&self, thread: u32) {
         self.rename_races.forget(thread);
     }
@@ -90,7 +94,8 @@ impl PathWalkTracker {
         let node = if is_in_alias {
             DirectoryNode::Alias
         } else {
-            // An alias would hide the mounts below the real dentry, or detach them if that has moved.
+            // An alias would hide the mounts below the real dentry, or detach them if that has
+            // moved.
             let may_alias = || !has_submounts();
             let found = (ino, self.numbering.inode(parent));
             self.positions
@@ -146,9 +151,9 @@ impl PathWalkTracker {
         self.retried_calls.begin_attempt(caller.pid, ino)
     }
 
-    /// Records that the system call of `thread` has used up its one ESTALE. Its retry must get none for
-    /// another reason: not because the file is unlinked, nor because an earlier call of the thread has
-    /// found it under another name.
+    /// Records that the system call of `thread` is getting ESTALE for `ino`. The kernel retries
+    /// only once, so the retry must not get ESTALE again: neither because its file is unlinked, nor
+    /// because an earlier lookup of the thread has found that file under another name.
     pub(crate) fn expect_retry(&self, thread: u32, ino: InodeId) {
         self.retried_calls.expect(thread, ino);
         self.rename_races.forget(thread);

@@ -1,5 +1,7 @@
-//! Facts about a caller that its request does not carry: its supplementary groups, its system call,
-//! and whether it closes a file because it was killed by a signal. Only `write_once` mounts ask that (F7).
+//! Reads facts about a caller from `/proc`, because its FUSE request does not carry them: its
+//! supplementary groups, the system call that it is in, and whether it is closing a file because a
+//! signal has killed it. The last question is asked only for write-once files (rule F7 in
+//! `docs/semantics.md`).
 //!
 //! An exiting process still exists while its descriptors are flushed, and `/proc/PID/stat` shows
 //! PF_EXITING and its future wait status (proc(5), fields 9 and 52; PF_EXITING is defined in
@@ -41,8 +43,10 @@ const PATH_CALLS: &[libc::c_long] = &[
 
 /// Whether the thread `pid` is exiting because of a signal. False if it cannot be inspected.
 pub(crate) fn is_killed(pid: u32) -> bool {
-    // Reading `stat` would deadlock with a process that closes descriptors in execve(2). Unlike
-    // that process, an exiting one has already released its memory, and `statm` never blocks.
+    // A process also closes descriptors in execve(2). Reading its `stat` file would then deadlock:
+    // the read waits for execve, which waits for the reply to this flush request. So `statm`, which
+    // never blocks, is read first. It shows a size of 0 only for an exiting process, which has
+    // already released its memory.
     pid != 0
         && fs::read(format!("/proc/{pid}/statm")).is_ok_and(|statm| statm.starts_with(b"0 "))
         && fs::read(format!("/proc/{pid}/stat"))
@@ -61,10 +65,12 @@ pub(crate) fn has_supplementary_group(pid: u32, gid: u32) -> bool {
         .any(|group| group.parse() == Ok(gid))
 }
 
-/// If the thread `pid` waits in a system call that takes a path and returns no attributes, returns what it is
-/// going to do with the last name. Returns `None` for other calls, and if the thread cannot be inspected.
+/// If the thread `pid` is waiting in a system call that takes a path and returns no attributes,
+/// such as open(2) or unlink(2), returns what that call is going to do with the last component of
+/// the path. Returns `None` for any other call, and if the thread cannot be inspected.
 pub(crate) fn path_call(pid: u32) -> Option<LookupIntent> {
-    // Before Linux 5.7, reading the file takes a lock that execve(2) holds while it resolves its path.
+    // Before Linux 5.7, reading `/proc/PID/syscall` takes a lock that execve(2) holds while it
+    // resolves its path. The read would deadlock with a lookup that execve is waiting for.
     static IS_SAFE: LazyLock<bool> = LazyLock::new(|| {
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let numbers = release
@@ -81,8 +87,11 @@ pub(crate) fn path_call(pid: u32) -> Option<LookupIntent> {
     parse_path_call(str::from_utf8(&line[..length]).ok()?)
 }
 
-/// Parses the number of a system call and its arguments; see proc_pid_syscall(5). A 32-bit program has other
-/// numbers, but none of these is a variant of stat(2) that its C library would use.
+/// Parses the number of a system call and its arguments; see proc_pid_syscall(5).
+///
+/// A 32-bit program uses other numbers, so its calls can be misidentified. The harmful mistake
+/// would be to take stat(2) for a call that returns no attributes. None of the numbers matched here
+/// is a variant of stat(2) that a 32-bit C library uses.
 fn parse_path_call(line: &str) -> Option<LookupIntent> {
     let mut fields = line.split_ascii_whitespace();
     let flags_position = match fields.next()?.parse().ok()? {
@@ -91,7 +100,7 @@ fn parse_path_call(line: &str) -> Option<LookupIntent> {
         libc::SYS_open => 1,
         #[cfg(target_arch = "x86_64")]
         libc::SYS_creat => return Some(LookupIntent::Create),
-        // The flags are in the memory of the caller.
+        // openat2(2) passes its flags in a structure in the caller's memory, which is not read.
         libc::SYS_openat2 => return Some(LookupIntent::Open),
         number => {
             return PATH_CALLS

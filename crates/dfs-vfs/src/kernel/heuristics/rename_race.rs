@@ -1,11 +1,19 @@
 //! Keeps two mounts that claim a file by the same rename from both succeeding.
 //!
-//! The kernel looks up the source and then the target. If another mount moves the file in between, both
-//! names lead to one inode, and the kernel reports success without a request. The second lookup
-//! therefore fails with ESTALE, which makes the kernel resolve both paths again.
+//! For rename(2), the kernel looks up the source and then the target. If another mount makes the
+//! same rename between those lookups, both names lead to one inode, and the kernel reports success
+//! without sending a rename request. Both programs would then believe that they have claimed the
+//! file.
 //!
-//! A source that the kernel has cached needs no detection: its recall waits for the directory's lock,
-//! which the rename holds. The threads of other PID namespaces all have the id 0, and count as one.
+//! So when two consecutive lookups of a thread find one inode under different names, the second
+//! lookup fails with ESTALE. The kernel then resolves both paths again, and finds that the source
+//! is gone.
+//!
+//! If the kernel has cached the dentry of the source, there is no race. The other mount's rename
+//! must recall that dentry, and the recall waits for the directory lock, which the local rename
+//! holds.
+//!
+//! All threads of other PID namespaces have the id 0, and are treated as one thread.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -21,7 +29,8 @@ const THREADS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
 
 pub(super) struct RenameRaceDetector {
     hasher: RandomState,
-    /// The inode that each thread has found last, with the hash of its name.
+    /// For each thread, the inode that its last lookup has found, and a hash of the directory and
+    /// name.
     last_found: Mutex<LruCache<u32, (InodeId, u64)>>,
 }
 
@@ -33,8 +42,10 @@ impl RenameRaceDetector {
         }
     }
 
-    /// Records the result of a lookup by `thread`. Returns whether its previous one has found the same
-    /// inode under a name that it no longer has. The repeated lookup then succeeds.
+    /// Records the result of a lookup by `thread`. Returns whether the previous lookup of that
+    /// thread has found the same inode under another name. Files with several links are ignored,
+    /// because they can have both names. Since the new name is recorded, repeating the lookup
+    /// returns false.
     pub(super) fn has_moved(
         &self,
         thread: u32,
@@ -52,7 +63,8 @@ impl RenameRaceDetector {
         previous.is_some_and(|(ino, previous)| ino == attr.ino && previous != hash)
     }
 
-    /// Records that `thread` has moved a file itself, so that finding it elsewhere is no race.
+    /// Forgets the last lookup of `thread`, so that finding the same inode under another name does
+    /// not count as a race.
     pub(super) fn forget(&self, thread: u32) {
         self.last_found.lock().pop(&thread);
     }

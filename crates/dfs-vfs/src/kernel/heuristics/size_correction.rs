@@ -1,18 +1,27 @@
 //! Keeps readers from seeing zeros after another mount has shortened a file.
 //!
-//! No notification can reduce the size that the kernel has cached. The kernel learns the size from
-//! a READ that returns less than it asked for, and fills the rest of the pages with zeros. But it
-//! ignores that size if the inode was invalidated at any time between the creation of the request
-//! and the processing of the reply. The zeros then pass for content.
+//! No FUSE notification can reduce the size that the kernel has cached. The kernel learns the size
+//! from a *short READ*, which returns fewer bytes than requested, and fills the rest of the pages
+//! with zeros. But the kernel ignores that size if the inode was invalidated at any time between
+//! the creation of the request and the processing of the reply. It then keeps the old size, and a
+//! reader gets the zeros as if they were content.
 //!
-//! So while the kernel's size may be too large, a short READ is answered only if it is known to be
-//! younger than the last invalidation, and invalidations wait until the kernel has had time to
-//! process the reply. A request is known to be younger if its handle was opened later, if it repeats a
-//! request that was rejected later, or if its page was written later. Any other short READ is rejected.
-//! Applications do not notice that, because the kernel repeats a failed read-ahead page by page.
+//! So while the kernel's size may be too large, the mount answers a short READ only if it knows
+//! that the request was created after the last invalidation. Such a reply is a *size correction*.
+//! The mount then *holds* (postpones) invalidations of the file until the kernel has had time to
+//! process the reply. A request is known to be newer than the last invalidation if one of these has
+//! happened since that invalidation:
 //!
-//! FUSE does not tell when a reply has been processed, so a reader that stalls for longer can still see
-//! the zeros. Later readers do not, because the padded pages are dropped after every correction.
+//! - Its handle was opened.
+//! - A READ of the same range was rejected, which this request repeats.
+//! - Its page was written.
+//!
+//! Any other short READ is rejected. Applications normally do not notice that, because the kernel
+//! repeats a failed read-ahead page by page.
+//!
+//! FUSE does not report when a reply has been processed, so a reader that stalls for longer than
+//! [`SETTLE_TIME`] can still see the zeros. Later readers do not, because the mount drops the
+//! zero-filled pages after every correction.
 
 use std::{
     collections::BTreeMap,
@@ -27,18 +36,21 @@ use parking_lot::Mutex;
 pub(crate) const SETTLE_TIME: Duration = Duration::from_millis(50);
 /// Time that the kernel gets to repeat a rejected READ.
 const REPEAT_TIME: Duration = Duration::from_millis(200);
-/// Interval at which an invalidation checks whether it may proceed. Also the time that one which is
-/// proceeding gets to enter the kernel.
+/// Interval at which a postponed invalidation checks whether it may proceed. A rejection is also
+/// delayed by this time, so that an invalidation that was permitted just before reaches the kernel
+/// before the READ is repeated.
 pub(crate) const INVALIDATION_PAUSE: Duration = Duration::from_millis(2);
 
 /// What to do with a READ that ends at the end of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ShortReadVerdict {
-    /// The kernel knows the size.
+    /// Send the reply. The kernel's size is not too large.
     Reply,
-    /// The reply corrects the size. Invalidations are held.
+    /// Send the reply, which corrects the kernel's size. Invalidations are held for
+    /// [`SETTLE_TIME`].
     Correct,
-    /// The kernel might ignore the size. Invalidations are held.
+    /// Fail the request, because the kernel might ignore the size in a reply. Invalidations are
+    /// held for [`REPEAT_TIME`], so that the repeated request can be answered.
     Reject,
 }
 
@@ -46,7 +58,8 @@ pub(crate) enum ShortReadVerdict {
 #[derive(Default)]
 struct SizeCorrection {
     opened_handles: Vec<u64>,
-    /// The ranges of which no older READ can be in progress, because they were rejected or written.
+    /// The byte ranges that were rejected or written since the last invalidation. Any READ of such
+    /// a range that is in progress must have been created after that invalidation.
     dated_ranges: Vec<Range<u64>>,
     held_until: Option<Instant>,
 }
@@ -62,7 +75,8 @@ impl SizeCorrection {
 pub(crate) struct SizeCorrections(Mutex<BTreeMap<InodeId, SizeCorrection>>);
 
 impl SizeCorrections {
-    /// Returns whether `ino` may be invalidated at `now`, and if so records that it is.
+    /// Returns whether `ino` may be invalidated at `now`. If so, the caller must invalidate it, and
+    /// what was recorded since the previous invalidation is forgotten.
     pub(crate) fn permit_invalidation(&self, ino: InodeId, now: Instant) -> bool {
         let mut files = self.0.lock();
         let is_held = files.get(&ino).is_some_and(|file| file.is_held(now));
@@ -78,9 +92,12 @@ impl SizeCorrections {
         files.entry(ino).or_default().opened_handles.push(handle);
     }
 
-    /// Records a WRITE to the bytes `pages`, if a READ of them could be rejected, and returns whether it has.
-    /// The kernel has locked those pages for the WRITE, as it does for a READ. The file now has `size` bytes,
-    /// and `is_too_large` is as in [`Self::judge`].
+    /// Records a WRITE to the byte range `pages`, if a READ of that range could be rejected.
+    /// Returns whether the WRITE was recorded.
+    ///
+    /// The kernel locks a page for a WRITE as it does for a READ, so no earlier READ of those pages
+    /// can still be in progress. `size` is the file size after the write, in bytes, and
+    /// `is_too_large` is as in [`Self::judge`].
     pub(crate) fn record_write(
         &self,
         ino: InodeId,
@@ -94,8 +111,10 @@ impl SizeCorrections {
             return false;
         }
         let dated = &mut files.entry(ino).or_default().dated_ranges;
-        // A growing file must not add a range for each write. No READ before its end comes out short. Ranges
-        // beyond the end are merged instead: the kernel puts appends at the size that it has, so there can be many.
+        // Keep the list short while the file grows. A range before the end of the file is removed,
+        // because no READ of it is short. A range beyond the end must stay, and is merged with its
+        // neighbors. There can be many of those, because the kernel places appends at the size that
+        // it has cached.
         dated.retain(|range| {
             let touches = range.start <= pages.end && pages.start <= range.end;
             if touches {

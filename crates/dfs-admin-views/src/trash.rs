@@ -1,22 +1,23 @@
-//! Entries of the trash, and their restore.
+//! Entries of the trash: how they are selected, counted and restored.
 
-use std::{collections::HashMap, ffi::OsStr, os::unix::ffi::OsStrExt as _};
+use std::{collections::HashMap, ffi::OsStr, fmt, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use dfs_client::RestoreDestination;
 use dfs_proto::{
     convert,
     v1::{
-        DirectoryPermissions, ListTrashRequest, TrashCursor, TrashEntry, TrashFilter, TrashReason,
+        DirectoryPermissions, EmptyTrashResponse, ListTrashRequest, TrashCursor, TrashEntry,
+        TrashFilter, TrashReason,
     },
 };
 use dfs_types::{ErrorCode, FileKind, InodeId};
 use serde::Serialize;
 
 use crate::{
-    connection::Connection,
+    connection::{Connection, time_before},
     error::{CliError, PathContext as _},
     files::{create_dir_all, owner},
-    format::{bytes, escape, file_time_ns},
+    format::{bytes, escape, file_time_ns, pluralize},
     json::NameField,
     path::{cluster_path, parent_and_name, to_path},
 };
@@ -303,6 +304,81 @@ pub async fn restore_one(
     }
 }
 
+/// Selects the entries at or below `path`.
+#[must_use]
+pub fn subtree_filter(path: &[u8]) -> TrashFilter {
+    TrashFilter {
+        path: path.to_vec().into(),
+        subtree: true,
+        ..TrashFilter::default()
+    }
+}
+
+/// A filter for the entries at or below `path` that are older than `ago` at `now_ns`. Entries that
+/// arrive later, for example during the confirmation prompt, do not match.
+#[must_use]
+pub fn removed_before(path: &[u8], now_ns: i64, ago: Duration) -> TrashFilter {
+    TrashFilter {
+        until_ns: time_before(now_ns, ago),
+        ..subtree_filter(path)
+    }
+}
+
+/// The number and size of some trash entries.
+#[derive(Clone, Copy, Default, Serialize)]
+pub struct TrashTotals {
+    /// All entries, including trees.
+    files: u64,
+    /// The size of a tree is not known.
+    bytes: u64,
+    trees: u64,
+}
+
+impl From<EmptyTrashResponse> for TrashTotals {
+    fn from(wire: EmptyTrashResponse) -> Self {
+        Self {
+            files: wire.files,
+            bytes: wire.bytes,
+            trees: wire.trees,
+        }
+    }
+}
+
+impl TrashTotals {
+    /// Returns whether there are no entries.
+    #[must_use]
+    pub fn is_empty(self) -> bool {
+        self.files == 0
+    }
+}
+
+impl fmt::Display for TrashTotals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let file_count = self.files.saturating_sub(self.trees);
+        let files = format!("{} ({})", pluralize(file_count, "file"), bytes(self.bytes));
+        let trees = pluralize(self.trees, "directory tree");
+        match (file_count, self.trees) {
+            (_, 0) => write!(f, "{files}"),
+            (0, _) => write!(f, "{trees}"),
+            _ => write!(f, "{files} and {trees}"),
+        }
+    }
+}
+
+/// Counts the entries at or below `path` that are older than `retention`.
+///
+/// # Errors
+/// A request to the leader has failed.
+pub async fn count_expiring(
+    dfs: &Connection,
+    path: &[u8],
+    retention: Duration,
+) -> Result<TrashTotals, CliError> {
+    let now_ns = dfs.admin().cluster_status().await?.now_ns;
+    let filter = removed_before(path, now_ns, retention);
+    Ok(dfs.admin().empty_trash(filter, true).await?.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -340,5 +416,27 @@ mod tests {
         for dir in ["reused", "unknown", "elsewhere"] {
             assert_eq!(of(dir), (0o700, owner()), "{dir}");
         }
+    }
+
+    #[test]
+    fn trees_are_not_described_as_empty_files() {
+        let describe = |files, bytes, trees| {
+            TrashTotals {
+                files,
+                bytes,
+                trees,
+            }
+            .to_string()
+        };
+        assert_eq!(describe(2, 1024, 0), "2 files (1.0 KiB)");
+        assert_eq!(describe(1, 0, 1), "1 directory tree");
+        assert_eq!(describe(3, 5, 2), "1 file (5 B) and 2 directory trees");
+    }
+
+    #[test]
+    fn empty_ignores_entries_added_after_the_prompt() {
+        let until_ns =
+            |seconds| removed_before(b"", 5_000_000_000, Duration::from_secs(seconds)).until_ns;
+        assert_eq!([0, 2, 9].map(until_ns), [5_000_000_000, 3_000_000_000, 1]);
     }
 }

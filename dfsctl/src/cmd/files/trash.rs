@@ -10,7 +10,6 @@
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
-    fmt,
     ops::Range,
     os::unix::ffi::{OsStrExt, OsStringExt},
     pin::pin,
@@ -19,16 +18,19 @@ use std::{
 
 use clap::{Args, Subcommand, ValueEnum};
 use dfs_admin_views::{
-    connection::{Connection, time_before},
+    connection::Connection,
     error::CliError,
     exit::{ExitStatus, code_name},
     files::stat_path,
-    format::{bytes, escape, pluralize, pluralize_with_verb},
+    format::{escape, pluralize, pluralize_with_verb},
     json::NameField,
     path::cluster_path,
-    trash::{DirOwnership, TrashEntryView, destination_exists, find_by_id, list_page, restore_one},
+    trash::{
+        DirOwnership, TrashEntryView, TrashTotals, destination_exists, find_by_id, list_page,
+        removed_before, restore_one, subtree_filter,
+    },
 };
-use dfs_proto::v1::{EmptyTrashResponse, TrashCursor, TrashFilter, TrashRetentionRequest};
+use dfs_proto::v1::{TrashCursor, TrashFilter, TrashRetentionRequest};
 use dfs_types::{
     ErrorCode, FileKind, InodeId,
     units::{HumanDuration, format_utc},
@@ -356,15 +358,6 @@ fn entry_line(entry: &TrashEntryView) -> String {
             "{at}  {reason:<8}  {:>12}  {id:>12}  {path}{note}",
             entry.size
         )
-    }
-}
-
-/// Selects the entries at or below `path`.
-fn subtree_filter(path: &[u8]) -> TrashFilter {
-    TrashFilter {
-        path: path.to_vec().into(),
-        subtree: true,
-        ..TrashFilter::default()
     }
 }
 
@@ -746,15 +739,6 @@ async fn restore_below(
     Ok(result)
 }
 
-/// A filter for the entries at or below `path` that are older than `ago` at `now_ns`. Entries that
-/// arrive later, for example during the confirmation prompt, do not match.
-fn removed_before(path: &[u8], now_ns: i64, ago: Duration) -> TrashFilter {
-    TrashFilter {
-        until_ns: time_before(now_ns, ago),
-        ..subtree_filter(path)
-    }
-}
-
 async fn empty(out: Output, dfs: &Connection, args: &EmptyArgs) -> Result<(), CliError> {
     let path = args.path.as_deref().map(cluster_path).transpose()?;
     let ago = args.older_than.map_or(Duration::ZERO, |time| time.0);
@@ -776,56 +760,6 @@ async fn empty(out: Output, dfs: &Connection, args: &EmptyArgs) -> Result<(), Cl
         format!("deleted {totals}")
     };
     out.print_change(&totals, &[text])
-}
-
-/// The number and size of some trash entries.
-#[derive(Clone, Copy, Default, Serialize)]
-pub(crate) struct TrashTotals {
-    /// All entries, including trees.
-    files: u64,
-    /// The size of a tree is not known.
-    bytes: u64,
-    trees: u64,
-}
-
-impl From<EmptyTrashResponse> for TrashTotals {
-    fn from(wire: EmptyTrashResponse) -> Self {
-        Self {
-            files: wire.files,
-            bytes: wire.bytes,
-            trees: wire.trees,
-        }
-    }
-}
-
-impl TrashTotals {
-    pub(crate) fn is_empty(self) -> bool {
-        self.files == 0
-    }
-}
-
-impl fmt::Display for TrashTotals {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let file_count = self.files.saturating_sub(self.trees);
-        let files = format!("{} ({})", pluralize(file_count, "file"), bytes(self.bytes));
-        let trees = pluralize(self.trees, "directory tree");
-        match (file_count, self.trees) {
-            (_, 0) => write!(f, "{files}"),
-            (0, _) => write!(f, "{trees}"),
-            _ => write!(f, "{files} and {trees}"),
-        }
-    }
-}
-
-/// Counts the entries at or below `path` that are older than `retention`.
-pub(crate) async fn count_expiring(
-    dfs: &Connection,
-    path: &[u8],
-    retention: Duration,
-) -> Result<TrashTotals, CliError> {
-    let now_ns = dfs.admin().cluster_status().await?.now_ns;
-    let filter = removed_before(path, now_ns, retention);
-    Ok(dfs.admin().empty_trash(filter, true).await?.into())
 }
 
 async fn retention(out: Output, dfs: &Connection, args: &RetentionArgs) -> Result<(), CliError> {
@@ -850,31 +784,4 @@ async fn retention(out: Output, dfs: &Connection, args: &RetentionArgs) -> Resul
     let view =
         json!({ "retention_ms": trash.retention_ms, "files": trash.files, "evicted": evicted });
     out.print(&view, &[line])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn trees_are_not_described_as_empty_files() {
-        let describe = |files, bytes, trees| {
-            TrashTotals {
-                files,
-                bytes,
-                trees,
-            }
-            .to_string()
-        };
-        assert_eq!(describe(2, 1024, 0), "2 files (1.0 KiB)");
-        assert_eq!(describe(1, 0, 1), "1 directory tree");
-        assert_eq!(describe(3, 5, 2), "1 file (5 B) and 2 directory trees");
-    }
-
-    #[test]
-    fn empty_ignores_entries_added_after_the_prompt() {
-        let until_ns =
-            |seconds| removed_before(b"", 5_000_000_000, Duration::from_secs(seconds)).until_ns;
-        assert_eq!([0, 2, 9].map(until_ns), [5_000_000_000, 3_000_000_000, 1]);
-    }
 }

@@ -15,7 +15,7 @@ use dfs_admin_views::{
 use dfs_types::units::HumanDuration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{cmd::storage::erasure::ErasureStatus, context::Context};
+use crate::{cmd::subvolumes::erasure_policy::ErasureStatus, context::Context};
 
 /// Interval between status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

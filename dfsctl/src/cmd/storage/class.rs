@@ -16,10 +16,12 @@ use dfs_types::{
     units::HumanDuration,
 };
 
-use super::erasure::seconds;
 use crate::{
-    cmd::subvolumes::policy::cluster::{
-        ChangeMode, ClassChange, ClusterChange, PolicySpelling, change_defaults,
+    cmd::subvolumes::{
+        erasure_policy::seconds,
+        policy::cluster::{
+            ChangeMode, ClassChange, ClusterChange, PolicySpelling, change_defaults,
+        },
     },
     context::Context,
     help::examples,

@@ -4,14 +4,12 @@
 //! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.
 
 use clap::{Args, Subcommand};
-use dfs_admin_views::{
-    connection::Connection, error::CliError, format::pluralize, status::ClusterStatus,
-};
+use dfs_admin_views::{connection::Connection, error::CliError, status::ClusterStatus};
 use serde_json::json;
 
 use crate::{
     cmd::subvolumes::policy::cluster::{
-        ChangeMode, ClusterChange, PolicySpelling, change_defaults,
+        ChangeMode, ClusterChange, PolicySpelling, change_defaults, describe_replication,
     },
     context::Context,
     help::examples,
@@ -70,7 +68,7 @@ async fn show(out: Output, dfs: &Connection) -> Result<(), CliError> {
     let replication = settings.replication;
     let write_quorum = settings.write_quorum;
     let view = json!({ "replication": replication, "write_quorum": write_quorum });
-    out.print(&view, &[describe(replication, write_quorum)])
+    out.print(&view, &[describe_replication(replication, write_quorum)])
 }
 
 async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliError> {
@@ -81,15 +79,4 @@ async fn set(out: Output, dfs: &Connection, args: &SetArgs) -> Result<(), CliErr
     };
     let mode = ChangeMode::from_flags(args.dry_run, args.yes);
     change_defaults(out, dfs, change, mode, PolicySpelling::Replication).await
-}
-
-pub(crate) fn describe(replication: u32, write_quorum: u32) -> String {
-    let replicas = pluralize(replication.into(), "replica");
-    format!(
-        "each chunk has {replicas}; a write is acknowledged when {} durable",
-        match write_quorum {
-            1 => "1 is".to_owned(),
-            quorum => format!("{quorum} are"),
-        }
-    )
 }

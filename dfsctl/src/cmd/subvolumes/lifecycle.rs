@@ -20,7 +20,8 @@ use dfs_types::{
 };
 use serde::Serialize;
 
-use crate::{cmd::storage::erasure::stored_size, output::Output};
+use super::erasure_policy::stored_size;
+use crate::output::Output;
 
 /// Follows a change of the storage classes.
 pub(super) const WAIT_PLACED_NOTE: &str =

@@ -33,15 +33,10 @@ use self::{
 };
 use super::{
     conversion::find_or_create,
+    erasure_policy::{ErasurePreview, seconds},
     lifecycle::{WAIT_PLACED_NOTE, check_cold_after, describe_expiry},
 };
-use crate::{
-    cmd::storage::erasure::{ErasurePreview, seconds},
-    context::Context,
-    help::examples,
-    output::Output,
-    table::Table,
-};
+use crate::{context::Context, help::examples, output::Output, table::Table};
 
 /// `dfsctl policy`.
 #[derive(Args, Debug)]

@@ -16,6 +16,7 @@ use dfs_admin_views::{
     error::CliError,
     format::{bytes, pluralize},
     status::ClusterStatus,
+    trash::{self, TrashTotals},
 };
 use dfs_proto::v1;
 use dfs_types::{
@@ -29,13 +30,9 @@ use serde_json::json;
 
 use super::PolicyRow;
 use crate::{
-    cmd::{
-        files::{trash, trash::TrashTotals},
-        storage::{
-            erasure::{ErasurePreview, ErasureRequest, ErasureStatus},
-            replication,
-        },
-        subvolumes::lifecycle::{LifecyclePreview, WAIT_PLACED_NOTE, check_cold_after},
+    cmd::subvolumes::{
+        erasure_policy::{ErasurePreview, ErasureRequest, ErasureStatus},
+        lifecycle::{LifecyclePreview, WAIT_PLACED_NOTE, check_cold_after},
     },
     output::Output,
     table::detail_lines,
@@ -358,7 +355,7 @@ impl ClusterEdit {
         let after = ClusterDefaults::fetch(dfs).await?;
         let mut lines = Vec::new();
         if self.replication.is_some() {
-            lines.push(replication::describe(after.replicas, after.write_quorum));
+            lines.push(describe_replication(after.replicas, after.write_quorum));
         }
         let mut details = self.details();
         if let Some(retention) = self.trash_retention {
@@ -403,4 +400,16 @@ impl ClusterEdit {
         }
         Ok(())
     }
+}
+
+/// Describes the replication factor and the write quorum in one line.
+pub(crate) fn describe_replication(replication: u32, write_quorum: u32) -> String {
+    let replicas = pluralize(replication.into(), "replica");
+    format!(
+        "each chunk has {replicas}; a write is acknowledged when {} durable",
+        match write_quorum {
+            1 => "1 is".to_owned(),
+            quorum => format!("{quorum} are"),
+        }
+    )
 }

@@ -13,6 +13,7 @@ use dfs_admin_views::{
     path::from_root,
     status::ClusterStatus,
     subvolume::{self, SubvolumeView},
+    trash,
 };
 use dfs_proto::v1::{PreviewPolicyRequest, SetPolicyRequest, SettingUpdate, TrashRetentionRequest};
 use dfs_types::{
@@ -24,10 +25,9 @@ use dfs_types::{
 use serde::Serialize;
 
 use crate::{
-    cmd::{
-        files::trash,
-        storage::erasure::{ErasurePreview, ErasureRequest, ErasureStatus},
-        subvolumes::lifecycle::LifecyclePreview,
+    cmd::subvolumes::{
+        erasure_policy::{ErasurePreview, ErasureRequest, ErasureStatus},
+        lifecycle::LifecyclePreview,
     },
     output::Output,
 };

@@ -4,5 +4,6 @@
 pub mod ca;
 pub mod clients;
 pub mod credential;
+pub(super) mod machine_name;
 pub mod s3;
 pub mod token;

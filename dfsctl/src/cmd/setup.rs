@@ -41,7 +41,6 @@ pub(super) use self::{
     init::run as init,
     instance::ServerInstance,
     join::{read_token, run as join},
-    machine::{check_replaceable, default_name},
     reset::run as reset,
 };
 use super::security::ca::{AuthorityArgs, parse_certificate_lifetime};

@@ -29,12 +29,8 @@ use dfs_types::{
 use serde::Serialize;
 use serde_json::json;
 
-use crate::{
-    cmd::setup::{check_replaceable, default_name},
-    context::Context,
-    help::examples,
-    table::Table,
-};
+use super::machine_name::default_name;
+use crate::{context::Context, help::examples, table::Table};
 
 /// Number of digits from which the start of an id selects a credential.
 const ID_PREFIX_MIN: usize = 12;
@@ -416,6 +412,22 @@ fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
         args.out.display()
     );
     context.out.print(&credential, &[text])
+}
+
+/// Checks that writing credentials of `role` to `path` does not destroy those of another role. A
+/// file that cannot be loaded is what the new credentials are meant to repair.
+///
+/// # Errors
+/// The file holds credentials of another role.
+pub(in crate::cmd) fn check_replaceable(path: &Path, role: Role) -> Result<(), CliError> {
+    match Credentials::load(path).map(|existing| existing.credential()) {
+        Ok(existing) if existing.role != role => Err(CliError::already_exists(format!(
+            "cannot replace {} with a credential of the role {role}: it holds {existing}",
+            path.display()
+        ))
+        .hint("choose another file, or add --force")),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 #[cfg(test)]

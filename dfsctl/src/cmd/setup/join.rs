@@ -31,17 +31,21 @@ use serde_json::json;
 use super::{
     JoinArgs,
     instance::ServerInstance,
-    machine::{
-        Machine, absolute, check_default_name, check_replaceable, default_name, is_superuser,
-        prepare_file,
-    },
+    machine::{Machine, absolute, is_superuser, prepare_file},
     network::{NetworkCheck, check_joining},
     server_config::ServerConfig,
     service::Service,
     siblings::SiblingNodes,
     verify::start_and_verify,
 };
-use crate::{context::Context, secret::SecretArg};
+use crate::{
+    cmd::security::{
+        credential::check_replaceable,
+        machine_name::{check_default_name, default_name},
+    },
+    context::Context,
+    secret::SecretArg,
+};
 
 /// Maximum length of a token on standard input.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;

@@ -12,10 +12,10 @@ use dfs_admin_views::{error::CliError, files::owner, format::quote_path};
 use dfs_client_args::user_credentials_path;
 use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
-use dfs_types::credential::{CREDENTIAL_NAME_MAX, Role};
+use dfs_types::credential::Role;
 
 use super::{NodeArgs, instance::ServerInstance, server_config::ServerConfig, service::Service};
-use crate::{context::host_name, local::failed};
+use crate::local::failed;
 
 const CONFIG_DIR: &str = "etc/dfs";
 const STATE_DIR: &str = "var/lib/dfs";
@@ -296,67 +296,9 @@ pub(super) fn write_error(path: &Path, error: &io::Error) -> CliError {
     failure
 }
 
-/// Checks that writing credentials of `role` to `path` does not destroy those of another role. A
-/// file that cannot be loaded is what the new credentials are meant to repair.
-///
-/// # Errors
-/// The file holds credentials of another role.
-pub(in crate::cmd) fn check_replaceable(path: &Path, role: Role) -> Result<(), CliError> {
-    match Credentials::load(path).map(|existing| existing.credential()) {
-        Ok(existing) if existing.role != role => Err(CliError::already_exists(format!(
-            "cannot replace {} with a credential of the role {role}: it holds {existing}",
-            path.display()
-        ))
-        .hint("choose another file, or add --force")),
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
-/// Returns the host name, adapted to the rules for the names of credentials and nodes.
-pub(in crate::cmd) fn default_name(role: Role) -> String {
-    sanitize_name(&host_name(), role)
-}
-
-/// Refuses a name from [`default_name`] that every machine without a host name of its own has.
-pub(super) fn check_default_name(name: &str) -> Result<(), CliError> {
-    if name.split('.').next() != Some("localhost") {
-        return Ok(());
-    }
-    Err(CliError::usage(format!(
-        "cannot name this machine after its host name: {name} does not distinguish it from others"
-    ))
-    .hint("specify --name NAME, or set a host name with `hostnamectl set-hostname`"))
-}
-
-fn sanitize_name(host_name: &str, role: Role) -> String {
-    let name: String = host_name
-        .chars()
-        .map(|c| if is_name_character(c) { c } else { '_' })
-        .take(CREDENTIAL_NAME_MAX)
-        .collect();
-    if name.is_empty() {
-        return role.to_string();
-    }
-    name
-}
-
-pub(super) fn is_name_character(c: char) -> bool {
-    c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn host_names_become_valid_names() {
-        assert_eq!(sanitize_name("web-1.lan", Role::Client), "web-1.lan");
-        assert_eq!(sanitize_name("a b/é", Role::Client), "a_b__");
-        assert_eq!(sanitize_name("", Role::Storage), "storage");
-        assert_eq!(sanitize_name("node-0", Role::Storage), "node-0");
-        assert_eq!(sanitize_name("node-0", Role::Meta), "node-0");
-        assert_eq!(sanitize_name(&"x".repeat(99), Role::Meta).len(), 64);
-    }
 
     #[test]
     fn preparing_a_file_creates_only_its_directory() {
@@ -366,12 +308,5 @@ mod tests {
         assert_eq!(entries.count(), 0);
         assert!(prepare_file(&dir.path().join("a")).is_err());
         assert!(prepare_file(Path::new("/proc/version/file")).is_err());
-    }
-
-    #[test]
-    fn localhost_is_no_default_name() {
-        assert!(check_default_name("localhost").is_err());
-        assert!(check_default_name("localhost.localdomain").is_err());
-        assert_eq!(check_default_name("oak.localdomain"), Ok(()));
     }
 }

@@ -23,13 +23,13 @@ use super::{
     address::NodeAddresses,
     data_dirs::{self, DirContent, DoomedDir},
     instance::ServerInstance,
-    machine::{
-        Machine, absolute, check_default_name, default_name, is_name_character, prepare_file,
-        write_error,
-    },
+    machine::{Machine, absolute, prepare_file, write_error},
     service::Service,
 };
-use crate::local::failed;
+use crate::{
+    cmd::security::machine_name::{check_default_name, default_name, is_name_character},
+    local::failed,
+};
 
 /// The options of a metadata or storage node, by their names on its command line.
 #[derive(Debug)]

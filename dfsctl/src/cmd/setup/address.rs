@@ -5,11 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSo
 use dfs_admin_views::error::CliError;
 use dfs_rpc::transport::{check_advertised, with_default_port};
 
-use super::network::is_loopback;
 use crate::context::host_name;
 
 /// Addresses reserved for documentation (RFC 5737, RFC 3849), which only a default route matches.
 const DEFAULT_ROUTE_TARGETS: [&str; 2] = ["203.0.113.1:9", "[2001:db8::1]:9"];
+
+/// Returns whether `address` means the local machine, on every machine.
+pub(super) fn is_loopback(address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+}
 
 /// The values of `listen` and `advertise` in a server's configuration.
 #[derive(PartialEq, Eq, Debug)]

@@ -16,7 +16,6 @@ use dfs_process::{data_dir::IDENTITY_FILE, mount_table};
 use dfs_types::{ClusterId, credential::Role};
 use toml::{Table, Value};
 
-use super::{machine::Machine, server_config::ServerConfig};
 use crate::local::failed;
 
 /// Free space below which a new server could hardly start.
@@ -125,21 +124,20 @@ fn unusable(dir: &Path, cause: &str) -> CliError {
     ))
 }
 
-/// Checks that no data directory of `config` is, contains or lies in another one, or is unmounted.
-pub(super) fn check_layout(machine: &Machine, config: &ServerConfig) -> Result<(), CliError> {
-    let mut taken = vec![resolve(&config.credentials_file(machine)?)];
-    for instance in machine.servers()? {
-        if instance != config.instance() {
-            let dirs = ServerConfig::load(machine, instance)?.data_dirs();
-            taken.extend(dirs.iter().map(|dir| resolve(dir)));
-        }
-    }
-    let own_kind = match config.instance().role() {
+/// Checks the data directories `dirs` of a server with `role`. None may overlap with another one or
+/// with a path in `in_use`, be a device, belong to the other role, or lie on an unmounted disk.
+pub(super) fn check_layout(
+    dirs: Vec<PathBuf>,
+    role: Role,
+    in_use: &[PathBuf],
+) -> Result<(), CliError> {
+    let mut taken: Vec<PathBuf> = in_use.iter().map(|path| resolve(path)).collect();
+    let own_kind = match role {
         Role::Meta => "metadata",
         _ => "storage",
     };
     let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
-    for dir in config.data_dirs() {
+    for dir in dirs {
         let path = resolve(&dir);
         let kind = fs::metadata(&path).map(|metadata| metadata.file_type());
         if kind.is_ok_and(|kind| kind.is_block_device() || kind.is_char_device()) {

@@ -21,11 +21,12 @@ use serde_json::json;
 
 use super::{
     InitArgs,
+    address::is_loopback,
     data_dirs::{DirContent, DoomedDir},
     instance::ServerInstance,
     machine::{Machine, absolute, prepare_file, write_error},
     network,
-    server_config::ServerConfig,
+    server_config::{ServerConfig, cluster_credentials_files},
     service::Service,
     verify::start_and_verify,
 };
@@ -74,7 +75,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
         return Err(cluster_exists(&admin_file));
     }
     if !args.node.force {
-        let mut files = machine.cluster_credentials_files()?.into_iter();
+        let mut files = cluster_credentials_files(&machine)?.into_iter();
         if let Some(file) = files.find(|file| *file != admin_file) {
             return Err(cluster_exists(&file).hint(
                 "to leave that cluster, run `dfsctl reset`; to use this machine in both, add --force",
@@ -133,7 +134,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
             }
             return Err(error);
         }
-        if network::is_loopback(address) {
+        if is_loopback(address) {
             context.out.warn(format!(
                 "no other machine can join, because the node advertises {address}"
             ));

@@ -7,17 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use dfs_admin_views::{
-    credential::CredentialView,
-    error::CliError,
-    exit::ExitStatus,
-    format::{escape, quote_path},
-};
+use dfs_admin_views::{credential::CredentialView, error::CliError, format::quote_path};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_proto::{
-    status::RpcError,
-    v1::{AdminState, ClusterStatusResponse, NodeStatus},
-};
+use dfs_proto::v1::{AdminState, ClusterStatusResponse, NodeStatus};
 use dfs_rpc::{
     join::{Enrollment, JoinToken},
     security::Credentials,
@@ -32,8 +24,8 @@ use super::{
     JoinArgs,
     instance::ServerInstance,
     machine::{Machine, absolute, is_superuser, prepare_file},
-    network::{NetworkCheck, check_joining},
-    server_config::ServerConfig,
+    network::{NetworkCheck, check_joining, join_error},
+    server_config::{ServerConfig, cluster_credentials_files},
     service::Service,
     siblings::SiblingNodes,
     verify::start_and_verify,
@@ -368,7 +360,7 @@ fn trusts_authority(file: &Path, token: &JoinToken) -> Option<bool> {
 /// One matching file suffices, because a file that is rarely used may have missed a rotation.
 fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliError> {
     let mut foreign = None;
-    for file in machine.cluster_credentials_files()? {
+    for file in cluster_credentials_files(machine)? {
         match trusts_authority(&file, token) {
             Some(true) => return Ok(()),
             Some(false) => foreign = foreign.or(Some(file)),
@@ -416,22 +408,6 @@ fn exchange(
     let existing = Credentials::load(file).ok();
     let joined = context.block_on(token.enroll(existing.as_ref(), name, timeout));
     joined.map_err(|error| join_error(token, error))
-}
-
-pub(super) fn join_error(token: &JoinToken, error: RpcError) -> CliError {
-    let message = if error.message.starts_with("cannot join") {
-        error.message
-    } else {
-        format!("cannot join: {}", error.message)
-    };
-    let failure = CliError::from_code(error.code, message);
-    if failure.exit != ExitStatus::Unreachable {
-        return failure;
-    }
-    failure.hint(format!(
-        "check that dfs-meta is running at {} and that this machine can reach it",
-        escape(token.meta_addresses.join(", ").as_bytes())
-    ))
 }
 
 fn joined_lines(credentials: &Credentials, file: &Path) -> Vec<String> {

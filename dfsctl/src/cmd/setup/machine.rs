@@ -14,7 +14,7 @@ use dfs_os::atomic_file;
 use dfs_rpc::security::Credentials;
 use dfs_types::credential::Role;
 
-use super::{NodeArgs, instance::ServerInstance, server_config::ServerConfig, service::Service};
+use super::{NodeArgs, instance::ServerInstance, service::Service};
 use crate::local::failed;
 
 const CONFIG_DIR: &str = "etc/dfs";
@@ -96,6 +96,12 @@ impl Machine {
         self.dir(STATE_DIR).join(format!("{instance}.pem"))
     }
 
+    /// Returns whether credentials belong in the system's directories, as they do for root and with
+    /// `--root`. Otherwise they belong in the user's home directory.
+    pub(super) fn uses_system_files(&self) -> bool {
+        self.root.is_some() || is_superuser()
+    }
+
     /// Returns the default place of the credentials of `role`.
     ///
     /// # Errors
@@ -104,35 +110,13 @@ impl Machine {
         if matches!(role, Role::Meta | Role::Storage | Role::S3) {
             return Ok(self.server_credentials_file(ServerInstance::first(role)));
         }
-        if self.root.is_some() || is_superuser() {
+        if self.uses_system_files() {
             return Ok(self.dir(CONFIG_DIR).join(format!("{role}.pem")));
         }
         user_credentials_path().ok_or_else(|| {
             CliError::usage("cannot choose a credentials file: the user has no home directory")
                 .hint("specify --credentials FILE")
         })
-    }
-
-    /// Lists the credentials files that tie this machine to a cluster: those of its servers, of its
-    /// administrator and of its client. For a user other than root, only the user's own file counts.
-    pub(super) fn cluster_credentials_files(&self) -> Result<Vec<PathBuf>, CliError> {
-        if self.root.is_none() && !is_superuser() {
-            return Ok(user_credentials_path()
-                .filter(|file| file.exists())
-                .into_iter()
-                .collect());
-        }
-        let mut files = Vec::new();
-        for instance in self.servers()? {
-            let config = ServerConfig::load(self, instance)?;
-            if config.has_joined(self) {
-                files.push(config.credentials_file(self)?);
-            }
-        }
-        files.push(self.credentials_file(Role::Admin)?);
-        files.push(self.credentials_file(Role::Client)?);
-        files.retain(|file| file.exists());
-        Ok(files)
     }
 
     /// Returns the files in which `dfs-console.service` keeps its login tokens.

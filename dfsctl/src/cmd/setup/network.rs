@@ -3,14 +3,12 @@
 //! The server does not run yet, so this process listens on its port and greets every connection with
 //! random bytes. Whoever receives them at the advertised address has reached this machine.
 
-use std::{
-    convert::Infallible,
-    io,
-    net::{IpAddr, SocketAddr},
-};
+use std::{convert::Infallible, io, net::SocketAddr};
 
-use dfs_admin_views::{error::CliError, format::escape, health::CLOCK_SKEW_MAX_MS};
-use dfs_proto::v1;
+use dfs_admin_views::{
+    error::CliError, exit::ExitStatus, format::escape, health::CLOCK_SKEW_MAX_MS,
+};
+use dfs_proto::{status::RpcError, v1};
 use dfs_rpc::{
     join::{JoinToken, probe},
     security::wall_clock_ns,
@@ -19,7 +17,7 @@ use dfs_types::{ClusterId, ErrorCode};
 use futures::future::join_all;
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
-use super::{join::join_error, server_config::ServerConfig};
+use super::{address::is_loopback, server_config::ServerConfig};
 use crate::context::Context;
 
 /// How much of the network is checked.
@@ -31,13 +29,6 @@ pub(super) enum NetworkCheck {
     Outgoing,
     /// Also the server's port, and the leader's connection to it.
     BothDirections,
-}
-
-/// Returns whether `address` means the local machine, on every machine.
-pub(super) fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
 /// Runs `work` while the port of the server sends `greeting`.
@@ -73,6 +64,24 @@ fn unreachable_here(who: &str, address: &str, cause: &str) -> CliError {
         "cannot advertise {address}: {who} cannot connect to it: {cause}"
     ))
     .hint("specify an address of this machine with --advertise, and open its port in the firewall")
+}
+
+/// Converts the error of a request that was sent with `token`, and adds a hint if the cluster is
+/// unreachable.
+pub(super) fn join_error(token: &JoinToken, error: RpcError) -> CliError {
+    let message = if error.message.starts_with("cannot join") {
+        error.message
+    } else {
+        format!("cannot join: {}", error.message)
+    };
+    let failure = CliError::from_code(error.code, message);
+    if failure.exit != ExitStatus::Unreachable {
+        return failure;
+    }
+    failure.hint(format!(
+        "check that dfs-meta is running at {} and that this machine can reach it",
+        escape(token.meta_addresses.join(", ").as_bytes())
+    ))
 }
 
 /// Checks the port and the address of the first node of a cluster.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use dfs_admin_views::error::CliError;
+use dfs_client_args::user_credentials_path;
 use dfs_os::atomic_file;
 use dfs_process::data_dir::IDENTITY_FILE;
 use dfs_types::{ClusterId, credential::Role, ports};
@@ -297,7 +298,7 @@ impl ServerConfig {
         service: Option<&Service>,
         args: &NodeArgs,
     ) -> Result<(), CliError> {
-        data_dirs::check_layout(machine, self)?;
+        data_dirs::check_layout(self.data_dirs(), self.role(), &self.paths_in_use(machine)?)?;
         if service.is_some() && !args.force {
             data_dirs::check_file_systems(&self.data_dirs(), &machine.state_dir())?;
         }
@@ -319,6 +320,18 @@ impl ServerConfig {
             }
         }
         Ok(())
+    }
+
+    /// Lists the paths that this server's data directories must not overlap with: its credentials
+    /// file, and the data directories of the other servers of `machine`.
+    fn paths_in_use(&self, machine: &Machine) -> Result<Vec<PathBuf>, CliError> {
+        let mut paths = vec![self.credentials_file(machine)?];
+        for instance in machine.servers()? {
+            if instance != self.instance {
+                paths.extend(Self::load(machine, instance)?.data_dirs());
+            }
+        }
+        Ok(paths)
     }
 
     fn discard_abandoned_dirs(&self) -> Result<(), CliError> {
@@ -367,6 +380,28 @@ impl ServerConfig {
             })
             .map_err(|error| write_error(&self.path, &error))
     }
+}
+
+/// Lists the credentials files that tie this machine to a cluster: those of its servers, of its
+/// administrator and of its client. For a user other than root, only the user's own file counts.
+pub(super) fn cluster_credentials_files(machine: &Machine) -> Result<Vec<PathBuf>, CliError> {
+    if !machine.uses_system_files() {
+        return Ok(user_credentials_path()
+            .filter(|file| file.exists())
+            .into_iter()
+            .collect());
+    }
+    let mut files = Vec::new();
+    for instance in machine.servers()? {
+        let config = ServerConfig::load(machine, instance)?;
+        if config.has_joined(machine) {
+            files.push(config.credentials_file(machine)?);
+        }
+    }
+    files.push(machine.credentials_file(Role::Admin)?);
+    files.push(machine.credentials_file(Role::Client)?);
+    files.retain(|file| file.exists());
+    Ok(files)
 }
 
 fn path_value(path: &Path) -> Result<Value, CliError> {

@@ -17,9 +17,8 @@ use axum::{
 };
 
 use crate::{
-    console::Console,
+    console::{Console, Scheme},
     layout,
-    listener::Scheme,
     login::LoginRole,
     page::{Page, PageError},
     token::SecretToken,

@@ -6,13 +6,19 @@ use axum::http::StatusCode;
 use dfs_admin_views::{connection::Connection, status::ClusterStatus};
 
 use crate::{
-    listener::Scheme,
     login::LoginTokens,
     monitor::{ClusterData, ClusterMonitor},
     page::PageError,
     restore_jobs::RestoreJobs,
     token::SecretToken,
 };
+
+/// The protocol that browsers use to reach the console.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
 
 /// The connection to the cluster, the copy of its status, and the secrets of a running console.
 pub(crate) struct Console {

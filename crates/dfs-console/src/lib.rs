@@ -52,12 +52,11 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    console::Console,
+    console::{Console, Scheme},
     layout::PageServer,
-    listener::{BoundedListener, CONNECTION_AGE_MAX, Scheme, close_connection},
+    listener::{BoundedListener, CONNECTION_AGE_MAX, close_connection},
     page::{Page, PageError},
 };
-
 pub use crate::{login::LoginTokens, token::SecretToken};
 
 /// Headers of every response. The policy allows no inline script or style, and no other host.

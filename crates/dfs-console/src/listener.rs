@@ -25,13 +25,6 @@ pub(crate) const CONNECTIONS_MAX: usize = 128;
 pub(crate) const CONNECTION_AGE_MAX: Duration =
     ACTION_TIMEOUT.saturating_add(Duration::from_secs(15));
 
-/// The protocol that browsers use to reach the console.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Scheme {
-    Http,
-    Https,
-}
-
 type BrowserConnection = Either<Connection, TlsStream<Connection>>;
 
 /// A listener that keeps at most [`CONNECTIONS_MAX`] connections open. A further one evicts the

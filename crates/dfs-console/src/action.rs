@@ -2,7 +2,7 @@
 //!
 //! An action has one URL, whose query string holds its arguments. `GET` performs a dry run and
 //! shows a [`Preview`]. The preview's form sends `POST` to the same URL, with only the CSRF token
-//! in the body; [`crate::auth`] verifies it before any handler runs. The handler returns an
+//! in the body; [`crate::server::auth`] verifies it before any handler runs. The handler returns an
 //! [`ActionOutcome`], which redirects, so that reloading the page does not repeat the action.
 
 use askama::Template;
@@ -12,11 +12,12 @@ use axum::{
 };
 
 use crate::{
-    console::Console,
-    login::LoginRole,
-    page::{Page, PageError, PageResult},
-    url::PageUrl,
-    widgets::Message,
+    console::{Console, login::LoginRole},
+    html::{
+        page::{Page, PageError, PageResult},
+        url::PageUrl,
+        widgets::Message,
+    },
 };
 
 /// The result of a handler that performs an action.

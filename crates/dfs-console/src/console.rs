@@ -1,17 +1,22 @@
 //! The state that all requests share.
 
+pub(crate) mod login;
+pub(crate) mod monitor;
+pub(crate) mod restore_jobs;
+pub(crate) mod token;
+
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use dfs_admin_views::{connection::Connection, status::ClusterStatus};
 
-use crate::{
+use self::{
     login::LoginTokens,
     monitor::{ClusterData, ClusterMonitor},
-    page::PageError,
     restore_jobs::RestoreJobs,
     token::SecretToken,
 };
+use crate::html::page::PageError;
 
 /// The protocol that browsers use to reach the console.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,39 +1,18 @@
 //! The web console: an HTTP server that renders the views of [`dfs_admin_views`] as HTML. `dfsctl console`
 //! runs it with [`serve`].
 //!
-//! A request for a page passes through `auth`, which checks the login and rejects forged
-//! requests, and `layout`, which limits the handler's duration and frames its result. Pages about
-//! the state of the cluster read the copy in `monitor` instead of querying the leader.
+//! A request for a page passes through `server::auth`, which checks the login and rejects forged
+//! requests, and `server::layout`, which limits the handler's duration and frames its result. Pages about
+//! the state of the cluster read the copy in `console::monitor` instead of querying the leader.
 //!
 //! Templates are in `templates/` and escape every value; `|safe` is applied only to the output of
 //! other templates. `assets/` is embedded in the binary. See `docs/adr/0030-web-console.md`.
 
 mod action;
-mod auth;
-mod chart;
-mod clients;
 mod console;
-mod events;
-mod files;
-mod layout;
-mod links;
-mod listener;
-mod login;
-mod metadata;
-mod monitor;
-mod nodes;
-mod overview;
-mod page;
-mod pager;
-mod replica_map;
-mod restore_jobs;
-mod restore_preview;
-mod snapshots;
-mod subvolumes;
-mod token;
-mod trash;
-mod url;
-mod widgets;
+mod html;
+mod pages;
+mod server;
 
 #[cfg(test)]
 mod tests;
@@ -51,13 +30,15 @@ use dfs_admin_views::connection::Connection;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
+pub use crate::console::{login::LoginTokens, token::SecretToken};
 use crate::{
     console::{Console, Scheme},
-    layout::PageServer,
-    listener::{BoundedListener, CONNECTION_AGE_MAX, close_connection},
-    page::{Page, PageError},
+    html::page::{Page, PageError},
+    server::{
+        layout::PageServer,
+        listener::{BoundedListener, CONNECTION_AGE_MAX, close_connection},
+    },
 };
-pub use crate::{login::LoginTokens, token::SecretToken};
 
 /// Headers of every response. The policy allows no inline script or style, and no other host.
 const SECURITY_HEADERS: [(&str, &str); 7] = [
@@ -103,10 +84,13 @@ pub async fn serve(
 fn router(console: &Arc<Console>) -> Router {
     let server = Arc::new(PageServer::new(console.clone()));
     let pages = pages()
-        .layer(middleware::from_fn_with_state(server, layout::serve_page))
+        .layer(middleware::from_fn_with_state(
+            server,
+            server::layout::serve_page,
+        ))
         .layer(middleware::from_fn_with_state(
             console.clone(),
-            auth::authenticate,
+            server::auth::authenticate,
         ))
         .with_state(console.clone());
     assets()
@@ -118,15 +102,15 @@ fn router(console: &Arc<Console>) -> Router {
 /// The routes that need a login.
 fn pages() -> Router<Arc<Console>> {
     Router::new()
-        .merge(overview::routes())
-        .merge(nodes::routes())
-        .merge(metadata::routes())
-        .merge(clients::routes())
-        .merge(files::routes())
-        .merge(subvolumes::routes())
-        .merge(snapshots::routes())
-        .merge(trash::routes())
-        .merge(events::routes())
+        .merge(pages::overview::routes())
+        .merge(pages::nodes::routes())
+        .merge(pages::metadata::routes())
+        .merge(pages::clients::routes())
+        .merge(pages::files::routes())
+        .merge(pages::subvolumes::routes())
+        .merge(pages::snapshots::routes())
+        .merge(pages::trash::routes())
+        .merge(pages::events::routes())
         // Static pages request this to update their frame.
         .route("/frame", get(async || Page::empty()))
         .fallback(async || {

@@ -5,6 +5,7 @@
 
 use std::{net::SocketAddr, os::unix::fs::PermissionsExt as _, time::Duration};
 
+use dfs_admin_views::{error::CliError, event::EventView, status::ClusterStatus};
 use dfs_client::Options;
 use dfs_proto::v1;
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
@@ -16,13 +17,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use dfs_admin_views::{error::CliError, event::EventView, status::ClusterStatus};
-
-use super::{
-    listener::CONNECTIONS_MAX,
-    monitor::{ClusterData, PollResult},
-    url::PageUrl,
-    *,
+use super::*;
+use crate::{
+    console::monitor::{ClusterData, PollResult},
+    html::url::PageUrl,
+    pages::clients,
+    server::listener::CONNECTIONS_MAX,
 };
 
 const NOW_NS: i64 = 1_800_000_000 * SECOND_NS;

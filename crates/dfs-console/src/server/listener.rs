@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
-use crate::layout::ACTION_TIMEOUT;
+use super::layout::ACTION_TIMEOUT;
 
 /// Maximum number of connections. A browser opens up to six.
 pub(crate) const CONNECTIONS_MAX: usize = 128;

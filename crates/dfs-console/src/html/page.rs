@@ -1,5 +1,5 @@
 //! The results of request handlers. A handler returns only the content of a page; the middleware
-//! in [`crate::layout`] adds the navigation and the cluster's health.
+//! in [`crate::server::layout`] adds the navigation and the cluster's health.
 
 use askama::Template;
 use axum::{
@@ -9,7 +9,7 @@ use axum::{
 };
 use dfs_admin_views::{error::CliError, exit::ExitStatus};
 
-use crate::widgets::Message;
+use super::widgets::Message;
 
 /// The result of a handler that shows a page.
 pub(crate) type PageResult = Result<Page, PageError>;

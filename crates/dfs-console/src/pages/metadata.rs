@@ -12,8 +12,10 @@ use dfs_proto::v1::MetaStatusResponse;
 
 use crate::{
     console::Console,
-    page::{Page, PageResult},
-    widgets::{self, Message, Meter, Tone},
+    html::{
+        page::{Page, PageResult},
+        widgets::{self, Message, Meter, Tone},
+    },
 };
 
 pub(crate) fn routes() -> Router<Arc<Console>> {

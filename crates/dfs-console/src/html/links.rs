@@ -11,7 +11,7 @@ use dfs_admin_views::{
     path::{cluster_path, from_root, to_path},
 };
 
-use crate::url::PageUrl;
+use super::url::PageUrl;
 
 /// The page of the file or directory at the cluster path `path`.
 pub(crate) fn file_url(path: &[u8]) -> PageUrl {

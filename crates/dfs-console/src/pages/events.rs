@@ -11,10 +11,12 @@ use dfs_admin_views::{
 
 use crate::{
     console::Console,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::{self, Message, SearchFilter, Tone},
+    html::{
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, Message, SearchFilter, Tone},
+    },
 };
 
 const EVENTS_PER_PAGE: usize = 50;

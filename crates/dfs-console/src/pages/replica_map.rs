@@ -18,7 +18,7 @@ use dfs_types::{
     redundancy::{ChunkRedundancy, MemberNeed, RedundancyLevel, StripeHolders},
 };
 
-use crate::{
+use crate::html::{
     links::file_url,
     pager::Pager,
     widgets::{Tone, count},

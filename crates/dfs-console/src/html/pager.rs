@@ -3,7 +3,7 @@
 use askama::Template;
 use dfs_admin_views::error::CliError;
 
-use crate::{url::PageUrl, widgets::count};
+use super::{url::PageUrl, widgets::count};
 
 /// The footer of a paginated table. Renders nothing if there is only one page.
 #[derive(Debug, Template)]

@@ -26,13 +26,13 @@ use dfs_types::units::HumanDuration;
 
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},
-    console::Console,
-    login::LoginRole,
-    monitor::ClusterData,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::{self, LoadCells, Message, Meter, SearchFilter, Tone},
+    console::{Console, login::LoginRole, monitor::ClusterData},
+    html::{
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, LoadCells, Message, Meter, SearchFilter, Tone},
+    },
 };
 
 const NODES_PER_PAGE: usize = 50;

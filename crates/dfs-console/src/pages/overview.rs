@@ -14,13 +14,14 @@ use dfs_admin_views::{
 use dfs_proto::v1::NodeState;
 
 use crate::{
-    chart::{ChartUnit, ChartWindow, LoadChart, MINUTE_NS, SeriesDefinition},
-    console::Console,
-    monitor::ClusterData,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::{self, Message, Meter, Tone},
+    console::{Console, monitor::ClusterData},
+    html::{
+        chart::{ChartUnit, ChartWindow, LoadChart, MINUTE_NS, SeriesDefinition},
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, Message, Meter, Tone},
+    },
 };
 
 /// Number of failed checks on the overview.

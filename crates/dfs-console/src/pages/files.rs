@@ -20,18 +20,19 @@ use dfs_proto::v1::{FileUsersRequest, Usage};
 use dfs_types::{Attr, FileKind, InodeId};
 use tokio::time::timeout;
 
+use super::{replica_map::ReplicaMap, subvolumes::SubvolumeSummary};
 use crate::{
     console::Console,
-    links::{
-        display_path, file_url, path_parameter, restore_url, snapshots_url, trash_url,
-        typed_parameter,
+    html::{
+        links::{
+            display_path, file_url, path_parameter, restore_url, snapshots_url, trash_url,
+            typed_parameter,
+        },
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::count,
     },
-    page::{Page, PageResult},
-    pager::Pager,
-    replica_map::ReplicaMap,
-    subvolumes::SubvolumeSummary,
-    url::PageUrl,
-    widgets::count,
 };
 
 /// Directory entries per page.

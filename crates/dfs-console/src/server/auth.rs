@@ -16,13 +16,13 @@ use axum::{
     response::{Html, IntoResponse, Response},
 };
 
+use super::layout;
 use crate::{
-    console::{Console, Scheme},
-    layout,
-    login::LoginRole,
-    page::{Page, PageError},
-    token::SecretToken,
-    url::{PageUrl, parse_form},
+    console::{Console, Scheme, login::LoginRole, token::SecretToken},
+    html::{
+        page::{Page, PageError},
+        url::{PageUrl, parse_form},
+    },
 };
 
 /// Maximum size of a request body. Forms send only the CSRF token.

@@ -14,7 +14,7 @@ use dfs_admin_views::{
 use dfs_types::ErrorCode;
 use parking_lot::Mutex;
 
-use crate::{url::PageUrl, widgets::Tone};
+use crate::html::{url::PageUrl, widgets::Tone};
 
 /// Maximum number of concurrent restores.
 const RUNNING_MAX: usize = 4;

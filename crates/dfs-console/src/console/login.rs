@@ -2,9 +2,9 @@
 
 use dfs_admin_views::error::CliError;
 
-use crate::token::SecretToken;
+use super::token::SecretToken;
 
-/// What a request may do. [`crate::auth`] adds it to the extensions of every request that is logged in.
+/// What a request may do. [`crate::server::auth`] adds it to the extensions of every request that is logged in.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum LoginRole {
     /// See every page, and perform actions.

@@ -11,12 +11,13 @@ use dfs_admin_views::{
 use dfs_proto::v1;
 
 use crate::{
-    console::Console,
-    monitor::ClusterData,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::{self, LoadCells, SearchFilter},
+    console::{Console, monitor::ClusterData},
+    html::{
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, LoadCells, SearchFilter},
+    },
 };
 
 const CLIENTS_PER_PAGE: usize = 50;

@@ -13,7 +13,10 @@ use dfs_admin_views::{
 use dfs_types::FileKind;
 use tokio::time::timeout;
 
-use crate::{action::Preview, links::display_path, widgets::count};
+use crate::{
+    action::Preview,
+    html::{links::display_path, widgets::count},
+};
 
 /// Maximum number of changed paths that are counted.
 const PATHS_MAX: usize = 10_000;

@@ -26,12 +26,12 @@ use tokio::{
 
 use crate::{
     action::ActionOutcome,
-    console::Console,
-    login::LoginRole,
-    monitor::PollResult,
-    page::{Page, PageError, RefreshMode},
-    url::PageUrl,
-    widgets::{Message, Tone, duration, health_label},
+    console::{Console, login::LoginRole, monitor::PollResult},
+    html::{
+        page::{Page, PageError, RefreshMode},
+        url::PageUrl,
+        widgets::{Message, Tone, duration, health_label},
+    },
 };
 
 /// Marks the requests that update a page.

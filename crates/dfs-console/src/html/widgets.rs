@@ -10,7 +10,7 @@ use dfs_admin_views::{
 };
 use dfs_proto::v1;
 
-use crate::url::PageUrl;
+use super::url::PageUrl;
 
 /// The color of a component. Displays as its CSS class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, strum::Display)]

@@ -16,19 +16,17 @@ use dfs_admin_views::{
 };
 use dfs_types::{ErrorCode, InodeId, subvolume::SNAPSHOT_DIRECTORY};
 
+use super::{files::Breadcrumbs, restore_preview, subvolumes::SubvolumeSummary};
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},
-    console::Console,
-    files::Breadcrumbs,
-    links::{self, display_path, path_parameter, shell_path, snapshots_url},
-    login::LoginRole,
-    page::{Page, PageResult},
-    pager::Pager,
-    restore_jobs::RestoreJob,
-    restore_preview,
-    subvolumes::SubvolumeSummary,
-    url::PageUrl,
-    widgets::{self, Message},
+    console::{Console, login::LoginRole, restore_jobs::RestoreJob},
+    html::{
+        links::{self, display_path, path_parameter, shell_path, snapshots_url},
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, Message},
+    },
 };
 
 /// Snapshots per page.

@@ -13,11 +13,13 @@ use dfs_types::{subvolume::Expiry, units::HumanDuration};
 
 use crate::{
     console::Console,
-    links,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::{self, Meter, Tone},
+    html::{
+        links,
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::{self, Meter, Tone},
+    },
 };
 
 /// Subvolumes per page.

@@ -9,7 +9,7 @@ use askama::Template;
 use dfs_admin_views::format::{format_latency, format_rate, format_utc};
 use dfs_proto::v1;
 
-use crate::widgets::byte_rate;
+use super::widgets::byte_rate;
 
 /// Width and height of the coordinate system of the lines, as in `chart.html`.
 const EXTENT: f64 = 1000.0;

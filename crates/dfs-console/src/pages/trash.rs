@@ -17,13 +17,14 @@ use dfs_types::{ErrorCode, FileKind, InodeId, units::HumanDuration};
 
 use crate::{
     action::{ActionOutcome, ActionResult, Preview},
-    console::Console,
-    links::{display_path, file_url, shell_path, typed_parameter},
-    login::LoginRole,
-    page::{Page, PageResult},
-    pager::Pager,
-    url::PageUrl,
-    widgets::count,
+    console::{Console, login::LoginRole},
+    html::{
+        links::{display_path, file_url, shell_path, typed_parameter},
+        page::{Page, PageResult},
+        pager::Pager,
+        url::PageUrl,
+        widgets::count,
+    },
 };
 
 /// Entries per page.

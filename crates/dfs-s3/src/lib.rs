@@ -6,36 +6,18 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `server`, `connections`, `cors`, `metrics` | connections |
-//! | `screening`, `access`, `sessions` | admission of a request, and the clients of the access keys |
-//! | `service` | the table of operations |
-//! | `bucket`, `lifecycle`, `read`, `write`, `delete`, `tagging`, `listing`, `multipart` | the operations |
-//! | `path`, `object`, `directory`, `body`, `checksum`, `destination` | keys, stored objects, and the steps of a write |
+//! | `server` | the HTTP server, and the table that maps operations to handlers |
+//! | `operations` | the handlers of the S3 operations |
+//! | `admission` | the limits on connections and requests, and the clients of the access keys |
+//! | `model` | how buckets, objects and multipart uploads are stored in the file system |
 
 #![cfg(feature = "gateway")]
 
 pub mod config;
 pub mod server;
 
-mod access;
-mod body;
-mod bucket;
-mod checksum;
-mod connections;
-mod cors;
-mod delete;
-mod destination;
-mod directory;
+mod admission;
 mod error;
-mod lifecycle;
-mod listing;
 mod metrics;
-mod multipart;
-mod object;
-mod path;
-mod read;
-mod screening;
-mod service;
-mod sessions;
-mod tagging;
-mod write;
+mod model;
+mod operations;

@@ -1,5 +1,8 @@
 //! Accepts connections, and runs the periodic tasks of a gateway.
 
+mod cors;
+mod service;
+
 use std::{
     convert::Infallible,
     future::pending,
@@ -41,16 +44,17 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::{io::InspectReader, sync::CancellationToken, task::TaskTracker};
 use tower_http::timeout::TimeoutBody;
 
+use self::service::OperationTable;
 use crate::{
-    access::{BUFFERED_BODY_BYTES_MAX, RequestGate},
+    admission::{
+        access::{BUFFERED_BODY_BYTES_MAX, RequestGate},
+        connections::{CONNECTIONS_MAX, ConnectionTable, OpenConnection},
+        screening::{self, HEADER_BYTES_MAX},
+        sessions::SessionTable,
+    },
     config::Config,
-    connections::{CONNECTIONS_MAX, ConnectionTable, OpenConnection},
-    cors,
     error::reject,
     metrics::{OperationLabel, RequestMetrics},
-    screening::{self, HEADER_BYTES_MAX},
-    service::OperationTable,
-    sessions::SessionTable,
 };
 
 /// Maximum size of the read buffer and of the write buffer of a connection, in bytes.

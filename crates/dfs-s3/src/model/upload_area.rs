@@ -33,13 +33,13 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use s3s::{S3ErrorCode, dto::ETag};
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use super::{
     checksum::{ChecksumPlan, ObjectChecksum},
     destination::{FILE_MODE, PendingObject, ignore},
-    error::{GatewayError, Result, contended, reject},
     object::{self, CHECKSUM_XATTR, OBJECT_XATTR, Xattrs},
     path::{self, ObjectPath, UPLOADS_PREFIX},
 };
+use crate::error::{GatewayError, Result, contended, reject};
 
 /// An upload is in progress while its directory has this file. Both a completion and an abort unlink
 /// it, so only one of them succeeds.
@@ -50,7 +50,7 @@ const RECORD_XATTR: &[u8] = b"user.s3.upload";
 /// Releases up to 0.3.0 did not set it.
 const DIRECTORY_XATTR: &[u8] = b"user.s3.multipart-directory";
 /// The entry of [`UploadRecord::xattrs`] that holds the [`ChecksumPlan`]. The object does not get it.
-pub(super) const PLAN_XATTR: &str = "user.s3.checksum-plan";
+pub(crate) const PLAN_XATTR: &str = "user.s3.checksum-plan";
 /// On the directory of an upload, followed by an octal mode: a part is the copy of a private file.
 const MODE_XATTR_PREFIX: &str = "user.s3.mode.";
 /// Number of hexadecimal digits of an upload id, and of the depth that follows in that of a nested upload.
@@ -65,34 +65,34 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
 /// What `CreateMultipartUpload` has specified.
 #[derive(Serialize, Deserialize)]
-pub(super) struct UploadRecord {
-    pub(super) key: String,
+pub(crate) struct UploadRecord {
+    pub(crate) key: String,
     /// For the completed object.
-    pub(super) xattrs: Xattrs,
+    pub(crate) xattrs: Xattrs,
 }
 
 /// An upload that is in progress.
-pub(super) struct MultipartUpload {
-    pub(super) id: String,
-    pub(super) directory: Attr,
-    pub(super) record: UploadRecord,
+pub(crate) struct MultipartUpload {
+    pub(crate) id: String,
+    pub(crate) directory: Attr,
+    pub(crate) record: UploadRecord,
 }
 
 /// A part that has been uploaded.
-pub(super) struct StoredPart {
-    pub(super) attr: Attr,
-    pub(super) etag: ETag,
+pub(crate) struct StoredPart {
+    pub(crate) attr: Attr,
+    pub(crate) etag: ETag,
     /// `None` until [`UploadArea::add_checksums`].
-    pub(super) checksum: Option<ObjectChecksum>,
+    pub(crate) checksum: Option<ObjectChecksum>,
 }
 
 impl MultipartUpload {
-    pub(super) fn checksum_plan(&self) -> Option<ChecksumPlan> {
+    pub(crate) fn checksum_plan(&self) -> Option<ChecksumPlan> {
         ChecksumPlan::from_xattr(self.record.xattrs.get(PLAN_XATTR.as_bytes())?)
     }
 
     /// Keeps the object from getting more permissions than `mode`.
-    pub(super) async fn limit_mode(&self, client: &Client, mode: u32) -> Result<()> {
+    pub(crate) async fn limit_mode(&self, client: &Client, mode: u32) -> Result<()> {
         // One name for each mode, because parts arrive concurrently.
         let name = format!("{MODE_XATTR_PREFIX}{mode:o}");
         client
@@ -102,7 +102,7 @@ impl MultipartUpload {
     }
 
     /// Returns the mode for the object.
-    pub(super) async fn mode(&self, client: &Client) -> Result<u32> {
+    pub(crate) async fn mode(&self, client: &Client) -> Result<u32> {
         let names = client.listxattr(self.directory.ino).await?;
         let limits = names.iter().filter_map(|name| {
             let digits = str::from_utf8(name).ok()?.strip_prefix(MODE_XATTR_PREFIX)?;
@@ -112,7 +112,7 @@ impl MultipartUpload {
     }
 
     /// Returns the files that a completion with these parts unlinks.
-    pub(super) fn files(&self, parts: impl Iterator<Item = u16>) -> SupersededFiles {
+    pub(crate) fn files(&self, parts: impl Iterator<Item = u16>) -> SupersededFiles {
         let parts = parts.map(|number| part_name(number).into_bytes());
         SupersededFiles {
             parent: self.directory.ino,
@@ -170,7 +170,7 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Returns the area with the parts of the upload `id` for `path`: this one, or a nested one.
-    pub(super) fn holding(&self, path: ObjectPath<'_>, id: &str) -> Self {
+    pub(crate) fn holding(&self, path: ObjectPath<'_>, id: &str) -> Self {
         let depth = id
             .get(ID_DIGITS..)
             .and_then(|digits| usize::from_str_radix(digits, 16).ok());
@@ -215,7 +215,7 @@ impl<'a> UploadArea<'a> {
 
     /// Creates an upload, and returns its id. Ids sort by the time of their creation. `directories` are those on
     /// `path` that exist, starting with the bucket.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         &self,
         path: ObjectPath<'_>,
         directories: &[Attr],
@@ -330,7 +330,7 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Returns the upload `id`, if it exists and is for `path`.
-    pub(super) async fn find(
+    pub(crate) async fn find(
         &self,
         path: ObjectPath<'_>,
         id: &str,
@@ -380,12 +380,12 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Like [`Self::find`], but fails with `NoSuchUpload`.
-    pub(super) async fn require(&self, path: ObjectPath<'_>, id: &str) -> Result<MultipartUpload> {
+    pub(crate) async fn require(&self, path: ObjectPath<'_>, id: &str) -> Result<MultipartUpload> {
         self.find(path, id).await?.ok_or_else(no_such_upload)
     }
 
     /// Calls `visit` for each upload.
-    pub(super) async fn for_each(&self, mut visit: impl FnMut(MultipartUpload)) -> Result<()> {
+    pub(crate) async fn for_each(&self, mut visit: impl FnMut(MultipartUpload)) -> Result<()> {
         let mut uploads = pin!(
             self.candidates()
                 .await?
@@ -399,7 +399,7 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Returns the parts of an upload by number.
-    pub(super) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, StoredPart>> {
+    pub(crate) async fn parts(&self, id: &str) -> Result<BTreeMap<u16, StoredPart>> {
         let mut parts = BTreeMap::new();
         let mut entries = pin!(self.entries(self.path_of(id) + "/", Some(OBJECT_XATTR)));
         while let Some((name, entry)) = entries.try_next().await? {
@@ -416,7 +416,7 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Gives `parts` their checksums, unless they have been uploaded again meanwhile.
-    pub(super) async fn add_checksums(
+    pub(crate) async fn add_checksums(
         &self,
         id: &str,
         parts: &mut BTreeMap<u16, StoredPart>,
@@ -484,7 +484,7 @@ impl<'a> UploadArea<'a> {
     }
 
     /// Ends an upload. Fails with `NoSuchUpload` if it has ended meanwhile.
-    pub(super) async fn abort(&self, upload: &MultipartUpload) -> Result<()> {
+    pub(crate) async fn abort(&self, upload: &MultipartUpload) -> Result<()> {
         match self.client.unlink(upload.directory.ino, RECORD_FILE).await {
             Ok(_) => Ok(()),
             Err(error) if error.code() == ErrorCode::NotFound => Err(no_such_upload()),
@@ -494,7 +494,7 @@ impl<'a> UploadArea<'a> {
 
     /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one. `ended` is the
     /// directory whose [`RECORD_FILE`] the caller has just unlinked, if any. Returns whether all is gone.
-    pub(super) async fn discard(
+    pub(crate) async fn discard(
         &self,
         path: ObjectPath<'_>,
         id: &str,
@@ -635,11 +635,11 @@ impl<'a> UploadArea<'a> {
 }
 
 /// Returns the file name of a part.
-pub(super) fn part_name(number: u16) -> String {
+pub(crate) fn part_name(number: u16) -> String {
     format!("{number:05}")
 }
 
-pub(super) fn no_such_upload() -> GatewayError {
+pub(crate) fn no_such_upload() -> GatewayError {
     reject(
         S3ErrorCode::NoSuchUpload,
         "the upload has been completed or aborted, or has expired",

@@ -1,7 +1,5 @@
 //! Multipart uploads. Each part is a file, and the completed object clones their extents.
 
-mod area;
-
 use std::collections::BTreeMap;
 
 use dfs_client::{Attr, Client, ErrorCode, XattrMode};
@@ -20,23 +18,27 @@ use s3s::{
     },
 };
 
-pub(crate) use self::area::UploadArea;
-use self::area::{
-    MultipartUpload, PLAN_XATTR, StoredPart, UploadRecord, no_such_upload, part_name,
-};
-use crate::{
-    body::{UploadBody, bad_digest},
-    checksum::{ChecksumAlgorithm, ChecksumPlan, ObjectChecksum, with_checksum},
-    destination::{Destination, FILE_MODE, PendingObject, WriteConditions, ignore},
-    error::{GatewayError, Result, reject},
+use super::{
     lifecycle,
     listing::{self, KeyEncoding},
-    object::{
-        self, CHECKSUM_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR, ReadConditions, StoredObject,
-        UPLOAD_ID_XATTR, Xattrs,
-    },
-    path::{self, ObjectPath},
     tagging, write,
+};
+use crate::{
+    error::{GatewayError, Result, reject},
+    model::{
+        body::{UploadBody, bad_digest},
+        checksum::{ChecksumAlgorithm, ChecksumPlan, ObjectChecksum, with_checksum},
+        destination::{Destination, FILE_MODE, PendingObject, WriteConditions, ignore},
+        object::{
+            self, CHECKSUM_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR, ReadConditions, StoredObject,
+            UPLOAD_ID_XATTR, Xattrs,
+        },
+        path::{self, ObjectPath},
+        upload_area::{
+            MultipartUpload, PLAN_XATTR, StoredPart, UploadArea, UploadRecord, no_such_upload,
+            part_name,
+        },
+    },
 };
 
 /// The limits of Amazon S3. Sizes are in bytes, and the last part may be smaller.

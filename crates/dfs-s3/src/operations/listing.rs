@@ -22,10 +22,12 @@ use s3s::{
 };
 
 use crate::{
-    directory::{self, DirectoryMark, SEARCH_COST_MAX},
     error::{Result, reject},
-    object::{self, OBJECT_XATTR},
-    path::{self, ObjectPath},
+    model::{
+        directory::{self, DirectoryMark, SEARCH_COST_MAX},
+        object::{self, OBJECT_XATTR},
+        path::{self, ObjectPath},
+    },
 };
 
 /// Maximum number of entries of a page, as on Amazon S3.

@@ -14,12 +14,12 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_types::{InodeId, SetAttr, SetTime, attr::describes_object_content};
 use s3s::{S3ErrorCode, dto::ETagCondition};
 
-use crate::{
+use super::{
     directory::{self, KeyDirectory},
-    error::{GatewayError, Result, contended, not_implemented, reject},
     object::{self, OBJECT_XATTR, STAMP_XATTR, StoredObject, Xattrs},
     path::{self, ObjectPath},
 };
+use crate::error::{GatewayError, Result, contended, not_implemented, reject};
 
 /// Applies to files and directories, unless their parent has a default ACL.
 pub(crate) const UMASK: u32 = 0o022;

@@ -12,10 +12,8 @@ use s3s::{
     stream::{aws_chunked_stream::AwsChunkedStreamError, upload_stream::UploadStreamError},
 };
 
-use crate::{
-    checksum::{ChecksumAlgorithm, ObjectChecksum, RunningChecksum},
-    error::{GatewayError, Result, reject},
-};
+use super::checksum::{ChecksumAlgorithm, ObjectChecksum, RunningChecksum};
+use crate::error::{GatewayError, Result, reject};
 
 /// Smaller frames are joined before they are written, in bytes.
 const PIECE_BYTES: usize = 128 << 10;

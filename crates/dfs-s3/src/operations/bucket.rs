@@ -16,11 +16,13 @@ use s3s::{
 };
 
 use crate::{
-    destination::{UMASK, ignore},
-    directory,
     error::{GatewayError, Result, not_implemented, reject},
-    object::{self, OBJECT_XATTR},
-    path::{self, look_up_bucket, no_such_bucket},
+    model::{
+        destination::{UMASK, ignore},
+        directory,
+        object::{self, OBJECT_XATTR},
+        path::{self, look_up_bucket, no_such_bucket},
+    },
 };
 
 /// The region that every bucket reports. Requests may be signed for any region.

@@ -28,12 +28,12 @@ use dfs_types::{
 };
 use parking_lot::Mutex;
 
-use crate::{
+use super::{
     destination::{UMASK, ignore},
-    error::Result,
     object::{OBJECT_XATTR, XATTR_PREFIX},
     path,
 };
+use crate::error::Result;
 
 pub(crate) const MARKER: &[u8] = b"marker";
 /// The start of the mark of a directory that is not an object.

@@ -20,12 +20,14 @@ use s3s::{
 };
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-use crate::{
+use super::{
     connections::{OpenConnection, Requester},
-    error::{Result, reject},
-    metrics::OperationLabel,
     screening,
     sessions::{KeySession, SessionTable},
+};
+use crate::{
+    error::{Result, reject},
+    metrics::OperationLabel,
 };
 
 /// The number of turns that all requesters share.

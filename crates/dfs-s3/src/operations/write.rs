@@ -12,18 +12,19 @@ use s3s::{
     },
 };
 
+use super::{lifecycle, tagging};
 use crate::{
-    body::{UploadBody, VerifiedBody},
-    checksum::{ChecksumAlgorithm, ObjectChecksum, with_checksum},
-    destination::{Destination, FILE_MODE, PendingObject, WriteConditions, replace_xattrs},
     error::{GatewayError, Result, contended, reject},
-    lifecycle,
-    object::{
-        self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR,
-        ReadConditions, STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
+    model::{
+        body::{UploadBody, VerifiedBody},
+        checksum::{ChecksumAlgorithm, ObjectChecksum, with_checksum},
+        destination::{Destination, FILE_MODE, PendingObject, WriteConditions, replace_xattrs},
+        object::{
+            self, CHECKSUM_XATTR, ConditionOutcome, OBJECT_XATTR, PART_CHECKSUMS_XATTR,
+            PARTS_XATTR, ReadConditions, STAMP_XATTR, StoredObject, TAGS_XATTR, Xattrs,
+        },
+        path::ObjectPath,
     },
-    path::ObjectPath,
-    tagging,
 };
 
 /// A larger upload can wait for memory or for storage nodes, even if its client does not delay it. In bytes.

@@ -12,10 +12,12 @@ use s3s::{
 };
 
 use crate::{
-    destination::ignore,
     error::{Result, reject},
-    object::{StoredObject, TAGS_XATTR, Xattrs},
-    path::{ObjectPath, check_unversioned, fits_xml},
+    model::{
+        destination::ignore,
+        object::{StoredObject, TAGS_XATTR, Xattrs},
+        path::{ObjectPath, check_unversioned, fits_xml},
+    },
 };
 
 /// The limits of Amazon S3. Lengths are in characters.

@@ -3,8 +3,9 @@
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
 use crate::{
-    access::AdmittedRequest, bucket, delete, error::not_implemented, lifecycle, listing, multipart,
-    read, tagging, write,
+    admission::access::AdmittedRequest,
+    error::not_implemented,
+    operations::{bucket, delete, lifecycle, listing, multipart, read, tagging, write},
 };
 
 /// Passes each request to its handler, with the client of its access key.

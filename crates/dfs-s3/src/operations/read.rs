@@ -19,14 +19,15 @@ use s3s::{
 };
 use sync_wrapper::SyncStream;
 
+use super::{lifecycle, listing, tagging};
 use crate::{
-    access::AdmittedRequest,
-    checksum::{ObjectChecksum, with_checksum},
+    admission::access::AdmittedRequest,
     error::{GatewayError, Result, contended, reject},
-    lifecycle, listing,
-    object::{self, ConditionOutcome, ReadConditions, StoredObject},
-    path::{ObjectPath, check_unversioned},
-    tagging,
+    model::{
+        checksum::{ObjectChecksum, with_checksum},
+        object::{self, ConditionOutcome, ReadConditions, StoredObject},
+        path::{ObjectPath, check_unversioned},
+    },
 };
 
 /// Bytes per read. Read-ahead, which has its own budget, provides the parallelism.

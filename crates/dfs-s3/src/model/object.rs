@@ -21,12 +21,12 @@ use s3s::{
     dto::{ETag, ETagCondition, Metadata, Owner, Timestamp},
 };
 
-use crate::{
+use super::{
     checksum::ObjectChecksum,
     directory::DirectoryMark,
-    error::{GatewayError, Result, reject},
     path::{self, ObjectPath},
 };
+use crate::error::{GatewayError, Result, reject};
 
 /// The start of the names of all attributes. A content header is stored under its name after this.
 pub(crate) const XATTR_PREFIX: &str = dfs_types::subvolume::S3_XATTR_PREFIX;

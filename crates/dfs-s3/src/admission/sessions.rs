@@ -20,12 +20,11 @@ use s3s::{S3ErrorCode, auth::SecretKey};
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
 
+use super::access::UrlTurns;
 use crate::{
-    access::UrlTurns,
-    bucket,
-    directory::EmptiedDirectories,
     error::{Result, reject, unknown_access_key},
-    multipart::UploadArea,
+    model::{directory::EmptiedDirectories, upload_area::UploadArea},
+    operations::bucket,
 };
 
 /// Maximum number of access keys that have a client between their requests.

@@ -16,7 +16,7 @@ use s3s::{
 
 use crate::{
     error::{Result, not_implemented, reject},
-    read::{PIECE_BYTES, unless_changed},
+    operations::read::{PIECE_BYTES, unless_changed},
 };
 
 const HEADER_PREFIX: &str = "x-amz-checksum-";
@@ -29,8 +29,8 @@ const READ_BYTES_MAX: u64 = 5 << 30;
 /// Builds a structure of s3s, whose checksum fields come from an `Option<&ObjectChecksum>`.
 macro_rules! with_checksum {
     ($checksum:expr, $structure:ident { $($fields:tt)* }) => {{
-        let checksum: Option<&$crate::checksum::ObjectChecksum> = $checksum;
-        let checksum = checksum.map($crate::checksum::ObjectChecksum::to_dto).unwrap_or_default();
+        let checksum: Option<&$crate::model::checksum::ObjectChecksum> = $checksum;
+        let checksum = checksum.map($crate::model::checksum::ObjectChecksum::to_dto).unwrap_or_default();
         $structure {
             checksum_crc32: checksum.checksum_crc32,
             checksum_crc32c: checksum.checksum_crc32c,

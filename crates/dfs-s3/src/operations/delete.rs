@@ -12,13 +12,14 @@ use s3s::{
 };
 
 use crate::{
-    access::AdmittedRequest,
-    destination::ignore,
-    directory::{self, DirectoryMark, KeyDirectory},
+    admission::{access::AdmittedRequest, sessions::KeySession},
     error::{Result, contended, not_implemented, reject},
-    object::{self, StoredObject},
-    path::{self, ObjectPath, check_unversioned},
-    sessions::KeySession,
+    model::{
+        destination::ignore,
+        directory::{self, DirectoryMark, KeyDirectory},
+        object::{self, StoredObject},
+        path::{self, ObjectPath, check_unversioned},
+    },
 };
 
 /// Maximum number of keys of one request, as on Amazon S3.

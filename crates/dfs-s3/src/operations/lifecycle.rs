@@ -27,10 +27,12 @@ use s3s::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    destination::{Destination, WriteConditions, ignore},
     error::{Result, not_implemented, reject},
-    object,
-    path::{self, ObjectPath, fits_xml},
+    model::{
+        destination::{Destination, WriteConditions, ignore},
+        object,
+        path::{self, ObjectPath, fits_xml},
+    },
 };
 
 /// On a bucket: its [`ExpirationRule`]s, encoded with postcard.

@@ -1,0 +1,10 @@
+//! Decides whether and when a request runs, and with whose credential.
+//!
+//! `connections` limits the open connections, `screening` refuses requests because of their form,
+//! `sessions` keeps a cluster client for each access key, and `access` admits a request whose
+//! signature is valid.
+
+pub(crate) mod access;
+pub(crate) mod connections;
+pub(crate) mod screening;
+pub(crate) mod sessions;

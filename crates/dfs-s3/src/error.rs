@@ -85,3 +85,19 @@ impl From<GatewayError> for S3Error {
         converted
     }
 }
+
+/// Treats the error `code` as success.
+pub(crate) fn ignore<T>(result: std::result::Result<T, Error>, code: ErrorCode) -> Result<()> {
+    match result {
+        Err(error) if error.code() != code => Err(error.into()),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Keeps a concurrent change from looking like a missing key or a failed condition.
+pub(crate) fn unless_changed(error: Error) -> GatewayError {
+    match error.code() {
+        ErrorCode::NotFound | ErrorCode::PreconditionFailed => contended("the object"),
+        _ => error.into(),
+    }
+}

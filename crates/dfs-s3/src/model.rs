@@ -5,6 +5,7 @@ pub(crate) mod body;
 pub(crate) mod checksum;
 pub(crate) mod destination;
 pub(crate) mod directory;
+pub(crate) mod directory_mark;
 pub(crate) mod object;
 pub(crate) mod path;
 pub(crate) mod upload_area;

@@ -20,11 +20,10 @@ use s3s::{S3ErrorCode, auth::SecretKey};
 use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::task::TaskTracker;
 
-use super::access::UrlTurns;
+use super::turns::UrlTurns;
 use crate::{
     error::{Result, reject, unknown_access_key},
-    model::{directory::EmptiedDirectories, upload_area::UploadArea},
-    operations::bucket,
+    model::{directory::EmptiedDirectories, path::find_buckets, upload_area::UploadArea},
 };
 
 /// Maximum number of access keys that have a client between their requests.
@@ -74,7 +73,7 @@ impl KeySession {
 
     /// Removes the multipart uploads that have been idle for `expiry` at `now_ns`.
     async fn expire_uploads(&self, now_ns: i64, expiry: Duration) -> Result<()> {
-        for (bucket, _) in bucket::find(&self.client, "", "", usize::MAX).await? {
+        for (bucket, _) in find_buckets(&self.client, "", "", usize::MAX).await? {
             match UploadArea::new(&self.client, &bucket)
                 .remove_expired(now_ns, expiry)
                 .await

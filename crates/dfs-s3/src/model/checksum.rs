@@ -14,10 +14,7 @@ use s3s::{
     dto::{self, ChecksumType},
 };
 
-use crate::{
-    error::{Result, not_implemented, reject},
-    operations::read::{PIECE_BYTES, unless_changed},
-};
+use crate::error::{Result, not_implemented, reject, unless_changed};
 
 const HEADER_PREFIX: &str = "x-amz-checksum-";
 /// Headers with that prefix which carry no checksum.
@@ -25,6 +22,8 @@ const HEADER_OPTIONS: [&str; 3] = ["algorithm", "mode", "type"];
 
 /// The most that one request reads for a checksum, which is the most that Amazon S3 copies.
 const READ_BYTES_MAX: u64 = 5 << 30;
+/// Bytes per read when a checksum is computed from stored data.
+const PIECE_BYTES: u64 = 1 << 20;
 
 /// Builds a structure of s3s, whose checksum fields come from an `Option<&ObjectChecksum>`.
 macro_rules! with_checksum {

@@ -15,14 +15,13 @@ use dfs_types::{InodeId, SetAttr, SetTime, attr::describes_object_content};
 use s3s::{S3ErrorCode, dto::ETagCondition};
 
 use super::{
-    directory::{self, KeyDirectory},
+    directory::{self, KeyDirectory, UMASK},
+    directory_mark::MARKER,
     object::{self, OBJECT_XATTR, STAMP_XATTR, StoredObject, Xattrs},
     path::{self, ObjectPath},
 };
-use crate::error::{GatewayError, Result, contended, not_implemented, reject};
+use crate::error::{GatewayError, Result, contended, ignore, not_implemented, reject};
 
-/// Applies to files and directories, unless their parent has a default ACL.
-pub(crate) const UMASK: u32 = 0o022;
 /// The mode of a new file, before the umask.
 pub(crate) const FILE_MODE: u32 = 0o666;
 /// Maximum attempts of a write whose directories are removed concurrently.
@@ -350,12 +349,7 @@ impl<'a> Destination<'a> {
         let client = self.client;
         let ino = self.directory().ino;
         // First, because it protects the directory from being removed.
-        let marked = client.setxattr(
-            ino,
-            OBJECT_XATTR.as_bytes(),
-            directory::MARKER,
-            XattrMode::Any,
-        );
+        let marked = client.setxattr(ino, OBJECT_XATTR.as_bytes(), MARKER, XattrMode::Any);
         let attr = marked.await?;
         replace_xattrs(client, ino, xattrs).await?;
         Ok(attr)
@@ -405,15 +399,4 @@ pub(crate) async fn replace_xattrs(client: &Client, ino: InodeId, xattrs: &Xattr
         client.setxattr(ino, name, value, XattrMode::Any).await?;
     }
     Ok(())
-}
-
-/// Treats the error `code` as success.
-pub(crate) fn ignore<T>(
-    result: std::result::Result<T, dfs_client::Error>,
-    code: ErrorCode,
-) -> Result<()> {
-    match result {
-        Err(error) if error.code() != code => Err(error.into()),
-        Ok(_) | Err(_) => Ok(()),
-    }
 }

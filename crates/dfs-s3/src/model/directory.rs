@@ -1,14 +1,6 @@
 //! Directories, as S3 shows them.
 //!
-//! S3 has only keys, so a directory matters in two ways: as the object `dir/`, and as the common prefix of the
-//! objects in it. Its [`OBJECT_XATTR`] decides whether it is an object:
-//!
-//! | mark | origin | it is the object `dir/` | when it has no objects, it |
-//! |---|---|---|---|
-//! | none | a mount | always, but it is listed only if it has no other objects | stays |
-//! | `marker` | a PUT of `dir/` | always | stays |
-//! | `implicit PERMISSIONS` | a PUT of a key in it | never | is removed later, unless a mount uses it |
-//! | `implicit kept` | a DELETE of its last object, or of `dir/` | never | stays, but S3 does not show it |
+//! What S3 shows of a directory depends on its [`DirectoryMark`].
 //!
 //! No directory is removed if a later PUT would create it with other permissions, because that could expose
 //! what was meant to be private.
@@ -29,16 +21,14 @@ use dfs_types::{
 use parking_lot::Mutex;
 
 use super::{
-    destination::{UMASK, ignore},
+    directory_mark::{DirectoryMark, IMPLICIT, KEPT},
     object::{OBJECT_XATTR, XATTR_PREFIX},
     path,
 };
-use crate::error::Result;
+use crate::error::{Result, ignore};
 
-pub(crate) const MARKER: &[u8] = b"marker";
-/// The start of the mark of a directory that is not an object.
-const IMPLICIT: &str = "implicit";
-const KEPT: &[u8] = b"implicit kept";
+/// Applies to files and directories, unless their parent has a default ACL.
+pub(crate) const UMASK: u32 = 0o022;
 const SET_GROUP_ID: u32 = 0o2000;
 /// Maximum number of directories that wait for their removal, per access key. Further ones stay.
 const EMPTIED_MAX: usize = 1 << 14;
@@ -47,31 +37,6 @@ const REPLACED_MAX: u32 = 256;
 /// The [cost](listing_cost) after which a search for objects ends, so that a tree of hidden directories cannot
 /// keep a request busy for as long as its creator likes.
 pub(crate) const SEARCH_COST_MAX: usize = 1 << 18;
-
-/// The meaning of the [`OBJECT_XATTR`] of a directory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DirectoryMark {
-    Unmarked,
-    Marker,
-    Implied,
-    Kept,
-}
-
-impl DirectoryMark {
-    pub(crate) fn of(object_xattr: Option<&[u8]>) -> Self {
-        match object_xattr {
-            Some(MARKER) => Self::Marker,
-            Some(KEPT) => Self::Kept,
-            Some(value) if value.starts_with(IMPLICIT.as_bytes()) => Self::Implied,
-            Some(_) | None => Self::Unmarked,
-        }
-    }
-
-    /// Returns whether S3 shows the directory only while it has objects.
-    pub(crate) fn is_implicit(self) -> bool {
-        matches!(self, Self::Implied | Self::Kept)
-    }
-}
 
 /// Returns whether an entry of a listing is an object, or is a directory that has one in any case.
 pub(crate) fn implies_object(entry: &ListedFile) -> bool {

@@ -23,7 +23,7 @@ use s3s::{
 
 use super::{
     checksum::ObjectChecksum,
-    directory::DirectoryMark,
+    directory_mark::DirectoryMark,
     path::{self, ObjectPath},
 };
 use crate::error::{GatewayError, Result, reject};

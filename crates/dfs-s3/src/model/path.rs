@@ -2,7 +2,11 @@
 
 use dfs_client::{Attr, Client, FileKind, PathLookup};
 use dfs_types::{InodeId, name};
-use s3s::{S3ErrorCode, dto::CopySource, path::check_key};
+use s3s::{
+    S3ErrorCode,
+    dto::CopySource,
+    path::{check_bucket_name, check_key},
+};
 
 use crate::error::{GatewayError, Result, not_implemented, reject};
 
@@ -124,6 +128,46 @@ pub(crate) async fn look_up(
 pub(crate) async fn look_up_bucket(client: &Client, bucket: &str) -> Result<Attr> {
     let mut lookup = look_up(client, &[bucket.as_bytes()], None).await?;
     Ok(lookup.attrs.remove(0))
+}
+
+/// Returns the first `limit` buckets after `after` that start with `prefix` and that the access key can
+/// reach, sorted by name.
+pub(crate) async fn find_buckets(
+    client: &Client,
+    prefix: &str,
+    after: &str,
+    limit: usize,
+) -> Result<Vec<(String, Attr)>> {
+    let select = |name: &[u8], attr: Option<Attr>| {
+        let name = str::from_utf8(name).ok()?;
+        let is_wanted = check_bucket_name(name) && name.starts_with(prefix) && name > after;
+        Some((
+            name.to_owned(),
+            attr.filter(|attr| is_wanted && attr.kind == FileKind::Directory)?,
+        ))
+    };
+    let scope = client.options().credentials.credential().scope;
+    if let Some(name) = scope.path.components().next() {
+        let mut found = client.lookup_path(InodeId::ROOT, &[name], None).await?;
+        return Ok(Vec::from_iter(select(name, found.attrs.pop())));
+    }
+    let mut buckets = Vec::new();
+    let mut cursor = Some(after.as_bytes().to_vec());
+    while let Some(start) = cursor.filter(|_| buckets.len() < limit) {
+        let page = client.readdir(InodeId::ROOT, &start, 4096, true).await?;
+        cursor = page
+            .entries
+            .last()
+            .filter(|_| !page.end)
+            .map(|last| last.name.clone());
+        buckets.extend(
+            page.entries
+                .into_iter()
+                .filter_map(|entry| select(&entry.name, entry.attr)),
+        );
+    }
+    buckets.truncate(limit);
+    Ok(buckets)
 }
 
 pub(crate) fn no_such_bucket(bucket: &str) -> GatewayError {

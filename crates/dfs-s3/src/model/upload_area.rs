@@ -35,11 +35,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     checksum::{ChecksumPlan, ObjectChecksum},
-    destination::{FILE_MODE, PendingObject, ignore},
+    destination::{FILE_MODE, PendingObject},
     object::{self, CHECKSUM_XATTR, OBJECT_XATTR, Xattrs},
     path::{self, ObjectPath, UPLOADS_PREFIX},
 };
-use crate::error::{GatewayError, Result, contended, reject};
+use crate::error::{GatewayError, Result, contended, ignore, reject};
 
 /// An upload is in progress while its directory has this file. Both a completion and an abort unlink
 /// it, so only one of them succeeds.

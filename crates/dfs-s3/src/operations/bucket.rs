@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery};
+use dfs_client::{Client, ErrorCode, FileKind, ListDepth, ListQuery};
 use dfs_types::InodeId;
 use s3s::{
     S3ErrorCode, S3Request, S3Response,
@@ -12,14 +12,12 @@ use s3s::{
         GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput, ListBucketsInput,
         ListBucketsOutput,
     },
-    path::check_bucket_name,
 };
 
 use crate::{
-    error::{GatewayError, Result, not_implemented, reject},
+    error::{GatewayError, Result, ignore, not_implemented, reject},
     model::{
-        destination::{UMASK, ignore},
-        directory,
+        directory::{self, UMASK},
         object::{self, OBJECT_XATTR},
         path::{self, look_up_bucket, no_such_bucket},
     },
@@ -116,7 +114,7 @@ pub(crate) async fn list_buckets(
         .map_or(BUCKETS_MAX, |max| (max.max(1) as usize).min(BUCKETS_MAX));
     let prefix = input.prefix.as_deref().unwrap_or_default();
     let after = input.continuation_token.as_deref().unwrap_or_default();
-    let mut found = find(client, prefix, after, limit + 1).await?;
+    let mut found = path::find_buckets(client, prefix, after, limit + 1).await?;
     let continuation_token = (found.len() > limit).then(|| found[limit - 1].0.clone());
     found.truncate(limit);
     let buckets = found.into_iter().map(|(name, attr)| Bucket {
@@ -131,46 +129,6 @@ pub(crate) async fn list_buckets(
         owner: Some(object::owner(identity.map(0, 0).0)),
         prefix: input.prefix,
     }))
-}
-
-/// Returns the first `limit` buckets after `after` that start with `prefix` and that the access key can
-/// reach, sorted by name.
-pub(crate) async fn find(
-    client: &Client,
-    prefix: &str,
-    after: &str,
-    limit: usize,
-) -> Result<Vec<(String, Attr)>> {
-    let select = |name: &[u8], attr: Option<Attr>| {
-        let name = str::from_utf8(name).ok()?;
-        let is_wanted = check_bucket_name(name) && name.starts_with(prefix) && name > after;
-        Some((
-            name.to_owned(),
-            attr.filter(|attr| is_wanted && attr.kind == FileKind::Directory)?,
-        ))
-    };
-    let scope = client.options().credentials.credential().scope;
-    if let Some(name) = scope.path.components().next() {
-        let mut found = client.lookup_path(InodeId::ROOT, &[name], None).await?;
-        return Ok(Vec::from_iter(select(name, found.attrs.pop())));
-    }
-    let mut buckets = Vec::new();
-    let mut cursor = Some(after.as_bytes().to_vec());
-    while let Some(start) = cursor.filter(|_| buckets.len() < limit) {
-        let page = client.readdir(InodeId::ROOT, &start, 4096, true).await?;
-        cursor = page
-            .entries
-            .last()
-            .filter(|_| !page.end)
-            .map(|last| last.name.clone());
-        buckets.extend(
-            page.entries
-                .into_iter()
-                .filter_map(|entry| select(&entry.name, entry.attr)),
-        );
-    }
-    buckets.truncate(limit);
-    Ok(buckets)
 }
 
 /// A bucket without objects may have directories that S3 does not show. Each is

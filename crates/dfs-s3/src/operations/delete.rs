@@ -13,10 +13,10 @@ use s3s::{
 
 use crate::{
     admission::{access::AdmittedRequest, sessions::KeySession},
-    error::{Result, contended, not_implemented, reject},
+    error::{Result, contended, ignore, not_implemented, reject},
     model::{
-        destination::ignore,
-        directory::{self, DirectoryMark, KeyDirectory},
+        directory::{self, KeyDirectory},
+        directory_mark::DirectoryMark,
         object::{self, StoredObject},
         path::{self, ObjectPath, check_unversioned},
     },

@@ -27,9 +27,9 @@ use s3s::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::{Result, not_implemented, reject},
+    error::{Result, ignore, not_implemented, reject},
     model::{
-        destination::{Destination, WriteConditions, ignore},
+        destination::{Destination, WriteConditions},
         object,
         path::{self, ObjectPath, fits_xml},
     },

@@ -24,7 +24,8 @@ use s3s::{
 use crate::{
     error::{Result, reject},
     model::{
-        directory::{self, DirectoryMark, SEARCH_COST_MAX},
+        directory::{self, SEARCH_COST_MAX},
+        directory_mark::DirectoryMark,
         object::{self, OBJECT_XATTR},
         path::{self, ObjectPath},
     },

@@ -24,11 +24,11 @@ use super::{
     tagging, write,
 };
 use crate::{
-    error::{GatewayError, Result, reject},
+    error::{GatewayError, Result, ignore, reject},
     model::{
         body::{UploadBody, bad_digest},
         checksum::{ChecksumAlgorithm, ChecksumPlan, ObjectChecksum, with_checksum},
-        destination::{Destination, FILE_MODE, PendingObject, WriteConditions, ignore},
+        destination::{Destination, FILE_MODE, PendingObject, WriteConditions},
         object::{
             self, CHECKSUM_XATTR, PART_CHECKSUMS_XATTR, PARTS_XATTR, ReadConditions, StoredObject,
             UPLOAD_ID_XATTR, Xattrs,

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dfs_client::{Client, Error, ErrorCode, FileKind, FileReader, FileVersion};
+use dfs_client::{Client, Error, FileKind, FileReader, FileVersion};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use s3s::{
@@ -22,7 +22,7 @@ use sync_wrapper::SyncStream;
 use super::{lifecycle, listing, tagging};
 use crate::{
     admission::access::AdmittedRequest,
-    error::{GatewayError, Result, contended, reject},
+    error::{Result, reject, unless_changed},
     model::{
         checksum::{ObjectChecksum, with_checksum},
         object::{self, ConditionOutcome, ReadConditions, StoredObject},
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Bytes per read. Read-ahead, which has its own budget, provides the parallelism.
-pub(crate) const PIECE_BYTES: u64 = 1 << 20;
+const PIECE_BYTES: u64 = 1 << 20;
 
 /// The part of an object that a request selects.
 struct SelectedRange {
@@ -254,14 +254,6 @@ pub(crate) async fn get_object(
         _ => content.into_stream(first),
     });
     Ok(response)
-}
-
-/// Keeps a concurrent change from looking like a missing key or a failed condition.
-pub(crate) fn unless_changed(error: Error) -> GatewayError {
-    match error.code() {
-        ErrorCode::NotFound | ErrorCode::PreconditionFailed => contended("the object"),
-        _ => error.into(),
-    }
 }
 
 /// The bytes of a response that have not been read yet.

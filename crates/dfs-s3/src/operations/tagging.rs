@@ -12,9 +12,8 @@ use s3s::{
 };
 
 use crate::{
-    error::{Result, reject},
+    error::{Result, ignore, reject},
     model::{
-        destination::ignore,
         object::{StoredObject, TAGS_XATTR, Xattrs},
         path::{ObjectPath, check_unversioned, fits_xml},
     },

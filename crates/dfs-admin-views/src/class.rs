@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use crate::{
     format::{bytes, describe_totals, format_seconds},
-    health::is_serving,
     json::NameField,
+    node_state::is_serving,
 };
 
 /// The document of `dfsctl class --json`.

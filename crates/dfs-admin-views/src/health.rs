@@ -16,13 +16,17 @@ use dfs_proto::v1::{
 use dfs_types::{credential::Credential, disk_report::FileSystemUsage};
 use serde::Serialize;
 
-use crate::class::ClassOverview;
-use crate::format::{
-    bytes, describe_restored_state, format_duration_ms, format_utc, pluralize, pluralize_with_verb,
+use crate::{
+    class::ClassOverview,
+    format::{
+        bytes, describe_restored_state, format_duration_ms, format_utc, pluralize,
+        pluralize_with_verb,
+    },
+    mirror::{MirrorSide, MirrorState, MirrorView},
+    node_state::is_serving,
+    policy_copies::PolicyCopies,
+    subvolume::SubvolumeView,
 };
-use crate::mirror::{MirrorSide, MirrorState, MirrorView};
-use crate::policy_copies::PolicyCopies;
-use crate::subvolume::SubvolumeView;
 
 /// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
 /// after the loss of another node.
@@ -1470,16 +1474,6 @@ pub(crate) fn writable_node_count(status: &ClusterStatusResponse) -> u32 {
 
 fn is_writable(disk: &DiskReport) -> bool {
     !disk.failed && !disk.read_only
-}
-
-/// Returns whether the replicas on a node in `state` count as live.
-pub(crate) fn is_serving(state: NodeState) -> bool {
-    match state {
-        NodeState::Alive | NodeState::Suspect | NodeState::Draining | NodeState::Maintenance => {
-            true
-        }
-        NodeState::Unspecified | NodeState::Dead | NodeState::Decommissioned => false,
-    }
 }
 
 fn is_unexpectedly_suspect(node: &NodeStatus) -> bool {

@@ -21,6 +21,7 @@ pub mod health;
 pub mod json;
 pub mod mirror;
 pub mod node_change;
+pub mod node_state;
 pub mod path;
 pub mod policy_copies;
 pub mod snapshot;

@@ -13,6 +13,12 @@ use futures::future::join_all;
 use serde::Serialize;
 use tokio::time::timeout;
 
+pub use self::{
+    deferred_repair::DeferredRepair,
+    meta::{MetaGroupStatus, MetaNodeStatus, describe_releases},
+    node::{DiskStatus, FailureImpact, StorageNodeStatus},
+    space::ReclaimableSpace,
+};
 use crate::{
     class::ClassOverview,
     connection::Connection,
@@ -21,13 +27,9 @@ use crate::{
         bytes, escape, format_duration_ms, format_utc, hex, percent, pluralize, pluralize_with_verb,
     },
     health::{self, ClusterHealth, HealthLevel},
+    node_state::state_name,
     policy_copies::PolicyCopies,
 };
-
-pub use deferred_repair::DeferredRepair;
-pub use meta::{MetaGroupStatus, MetaNodeStatus, describe_releases};
-pub use node::{DiskStatus, FailureImpact, StorageNodeStatus, serialize_state, state_name};
-pub use space::ReclaimableSpace;
 
 /// How long to wait for the metadata nodes to report on themselves.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,6 +10,7 @@ use serde::{Serialize, Serializer};
 use crate::{
     format::{bytes, format_utc, hex, pluralize},
     health,
+    node_state::{is_serving, serialize_state, state_name},
 };
 
 /// A storage node.
@@ -203,7 +204,7 @@ impl StorageNodeStatus {
 
     /// Whether the replicas on this node count as live.
     pub fn is_serving(&self) -> bool {
-        health::is_serving(self.state)
+        is_serving(self.state)
     }
 
     /// Explains why the node is suspect or dead. `suspect_ms` is the suspect timeout.
@@ -235,35 +236,11 @@ impl StorageNodeStatus {
     }
 }
 
-/// Serializes a node state as its [`state_name`], for use with `#[serde(serialize_with)]`.
-///
-/// # Errors
-/// The serializer failed.
-pub fn serialize_state<S: Serializer>(
-    state: &v1::NodeState,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(state_name(*state))
-}
-
 fn serialize_admin<S: Serializer>(
     admin: &v1::AdminState,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(admin_name(*admin))
-}
-
-/// The name of a node state.
-pub fn state_name(state: v1::NodeState) -> &'static str {
-    match state {
-        v1::NodeState::Unspecified => "unknown",
-        v1::NodeState::Alive => "alive",
-        v1::NodeState::Suspect => "suspect",
-        v1::NodeState::Dead => "dead",
-        v1::NodeState::Draining => "draining",
-        v1::NodeState::Decommissioned => "decommissioned",
-        v1::NodeState::Maintenance => "maintenance",
-    }
 }
 
 fn admin_name(admin: v1::AdminState) -> &'static str {

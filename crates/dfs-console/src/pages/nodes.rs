@@ -19,7 +19,8 @@ use dfs_admin_views::{
     format::{self, bytes, describe_totals, escape, lower_bound_prefix, pluralize, shell_quote},
     health::HealthCheck,
     node_change::NodeChangeView,
-    status::{ClusterStatus, DiskStatus, StorageNodeStatus, state_name},
+    node_state::state_name,
+    status::{ClusterStatus, DiskStatus, StorageNodeStatus},
 };
 use dfs_proto::v1::{self, AdminState, NodeAction, NodeState};
 use dfs_types::units::HumanDuration;

@@ -9,7 +9,8 @@ use dfs_admin_views::{
     event::EventView,
     format,
     health::HealthCheck,
-    status::{ChunkCounts, ClusterStatus, StorageNodeStatus, state_name},
+    node_state::state_name,
+    status::{ChunkCounts, ClusterStatus, StorageNodeStatus},
 };
 use dfs_proto::v1::NodeState;
 

@@ -9,7 +9,8 @@ use dfs_admin_views::{
     connection::Connection,
     error::{CliError, PathContext as _},
     format::{bytes, escape, pluralize},
-    status::{ClusterStatus, StorageNodeStatus, state_name},
+    node_state::state_name,
+    status::{ClusterStatus, StorageNodeStatus},
 };
 use dfs_proto::v1::NodeState;
 use dfs_types::{

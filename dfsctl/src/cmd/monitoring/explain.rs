@@ -28,8 +28,9 @@ use dfs_admin_views::{
         pluralize_with_verb,
     },
     json::NameField,
+    node_state::state_name,
     path::{cluster_path, from_root},
-    status::{ClusterStatus, StorageNodeStatus, state_name},
+    status::{ClusterStatus, StorageNodeStatus},
     subvolume,
     trash::TrashEntryView,
 };

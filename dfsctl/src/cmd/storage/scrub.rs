@@ -14,7 +14,7 @@ use dfs_admin_views::{
     connection::Connection,
     error::CliError,
     format::{bytes, escape, format_duration_ms, format_utc, hex, pluralize, pluralize_with_verb},
-    status::{serialize_state, state_name},
+    node_state::{serialize_state, state_name},
 };
 use dfs_proto::{
     convert,

@@ -7,7 +7,8 @@ use dfs_admin_views::{
     error::CliError,
     format::escape,
     json::NameField,
-    status::{ClusterStatus, complete_status, state_name},
+    node_state::state_name,
+    status::{ClusterStatus, complete_status},
 };
 use dfs_proto::v1::{self, GetLoadRequest, GetLoadResponse, Load, NodeState};
 use serde::{Serialize, Serializer};

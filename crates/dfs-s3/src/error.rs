@@ -15,12 +15,14 @@ pub(crate) enum GatewayError {
 
 pub(crate) type Result<T> = std::result::Result<T, GatewayError>;
 
-/// Returns an error that the gateway itself has found.
+/// Returns an S3 error for a problem that the gateway has found itself, as opposed to an error from
+/// the cluster.
 pub(crate) fn reject(code: S3ErrorCode, message: impl Into<String>) -> GatewayError {
     S3Error::with_message(code, message.into()).into()
 }
 
-/// Returns the error for a request that has lost a race. Clients repeat such a request.
+/// Returns the error for a request that has lost a race for `what` against another client. The code
+/// is `SlowDown`, because S3 clients retry that error.
 pub(crate) fn contended(what: &str) -> GatewayError {
     reject(
         S3ErrorCode::SlowDown,
@@ -94,7 +96,9 @@ pub(crate) fn ignore<T>(result: std::result::Result<T, Error>, code: ErrorCode) 
     }
 }
 
-/// Keeps a concurrent change from looking like a missing key or a failed condition.
+/// Converts an error from reading a file that was looked up earlier. If the file has been removed
+/// or overwritten since the lookup, the S3 client gets a retryable error. `NoSuchKey` or
+/// `PreconditionFailed` would be wrong, since the key may exist and the client's conditions held.
 pub(crate) fn unless_changed(error: Error) -> GatewayError {
     match error.code() {
         ErrorCode::NotFound | ErrorCode::PreconditionFailed => contended("the object"),

@@ -1,8 +1,8 @@
 //! The S3 gateway: a stateless translation of S3 requests into calls of `dfs-client`.
 //!
-//! A bucket is a top-level directory, and a key is a path below it. The `s3s` crate parses requests and
-//! verifies their signatures. Each request then runs with the credential of its access key, so the
-//! metadata leader decides what it may do. `docs/s3.md` describes the behavior.
+//! A bucket is a top-level directory, and a key is a path below it. The `s3s` crate parses requests
+//! and verifies their signatures. Each request then runs with the credential of its access key, so
+//! the metadata leader decides what it may do. `docs/s3.md` describes the behavior.
 //!
 //! | module | content |
 //! |---|---|

@@ -8,7 +8,9 @@ use std::{
 use dfs_process::metrics::{Counter, Family, LatencyFamily, Registry, latency_family};
 use http::StatusCode;
 
-/// Receives the name of the operation once s3s has parsed the request. Clones share it.
+/// The name of a request's operation, for the metrics and the log. The server puts an empty label
+/// into the request, and the request gate fills it once s3s has identified the operation. Clones
+/// share the value.
 #[derive(Clone, Default)]
 pub(crate) struct OperationLabel(Arc<OnceLock<String>>);
 

@@ -1,4 +1,6 @@
-//! Accepts connections, and runs the periodic tasks of a gateway.
+//! The HTTP server of the gateway. It accepts connections, passes their requests to s3s, and runs
+//! the periodic tasks: the readiness probe, the renewal of certificates, and the cleanup of
+//! abandoned uploads and empty directories.
 
 mod cors;
 mod service;
@@ -63,7 +65,8 @@ const CONNECTION_BUFFER_BYTES: usize = 256 << 10;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection is closed if its client neither sends nor accepts a part of a body for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of the first request of a connection up to its body, in bytes. Until then, the peer is unknown.
+/// Maximum size of the request line and the headers of a connection's first request, in bytes. The
+/// peer is not authenticated until they have arrived.
 const FIRST_HEAD_BYTES_MAX: usize = 2 * HEADER_BYTES_MAX;
 /// How long a shutdown waits for the requests in progress, and then for the sessions.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -205,7 +208,7 @@ pub async fn serve(config: &Config, stop: impl Future<Output = ()>) -> Result<()
     {
         tracing::warn!(count = server.connections.len(), "requests are cut off");
     }
-    // A session that is not closed expires.
+    // If this times out, the leader expires the remaining sessions by itself.
     drop(timeout(SHUTDOWN_TIMEOUT, sessions.close()).await);
     Ok(())
 }
@@ -221,8 +224,9 @@ fn build_service(config: &Config, sessions: &Arc<SessionTable>) -> Result<S3Serv
     // s3s reads the body of an STS request before it has verified the signature.
     limits.sig_v4_allowed_services = vec!["s3".to_owned()];
 
-    // boto3 presigns URLs with version 2 by default. That version does not sign the parameter `x-id`, which
-    // therefore must not select the operation.
+    // boto3 presigns URLs with signature version 2 by default. That version does not sign the
+    // parameter `x-id`. If `x-id` selected the operation, the holder of a URL could change the
+    // operation.
     limits.enable_sig_v2 = true;
     limits.operation_id_routing = false;
 
@@ -256,7 +260,8 @@ async fn probe(gateway: &Client, sessions: &SessionTable, is_ready: &AtomicBool)
         {
             tracing::warn!("{error}");
         }
-        // During an outage, a key could not be looked up again.
+        // Sessions are retired only while the leader responds, because the gateway could not look
+        // their keys up again during an outage.
         if refreshed.is_ok() {
             sessions.retire_old();
             sessions.follow_authorities(PROBE_INTERVAL).await;
@@ -317,7 +322,8 @@ impl HttpServer {
         connection: &Arc<OpenConnection>,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        // This also covers a client that is alive but has stopped reading.
+        // The TCP user timeout also closes the connection of a client that is alive but has stopped
+        // reading.
         socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(STALL_TIMEOUT))?;
         match &self.tls {
             Some(tls) => {
@@ -334,7 +340,9 @@ impl HttpServer {
         peer: SocketAddr,
         connection: &Arc<OpenConnection>,
     ) -> io::Result<()> {
-        // hyper limits a head only by the size of its buffer, which is large for the sake of bodies.
+        // hyper limits the request line and headers only by the size of its read buffer, which is
+        // large so that bodies are read efficiently. Count the bytes before the first request here,
+        // so that an unauthenticated peer cannot fill that buffer.
         let has_request = AtomicBool::new(false);
         let mut head_bytes = 0;
         let stream = InspectReader::new(stream, |bytes: &[u8]| {
@@ -401,16 +409,17 @@ impl HttpServer {
                 .headers_mut()
                 .append(header::VARY, HeaderValue::from_static("Origin"));
         }
-        // s3s does this for a GET, but not for a HEAD.
+        // s3s sets the status 206 for a GET of a range, but not for a HEAD.
         if response.status() == StatusCode::OK
             && response.headers().contains_key(header::CONTENT_RANGE)
         {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
-        // hyper sends no `100 Continue` for an empty body, or for one that was rejected unread. botocore
-        // then gives the next response on that connection the status of this one.
+        // hyper sends no `100 Continue` for an empty body, or for one that was rejected unread.
+        // botocore then gives the next response on that connection the status of this one.
         let misleads_client = expects_continue && (is_empty || !response.status().is_success());
-        // A peer without a signature gets one request, so that the limit on the first head covers all it sends.
+        // A peer without a valid signature gets only one request per connection, because
+        // `FIRST_HEAD_BYTES_MAX` does not limit the headers of later requests.
         if misleads_client || connection.is_anonymous() {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
@@ -418,7 +427,7 @@ impl HttpServer {
         let operation = operation.get();
         let status = response.status();
         self.metrics.record(operation, status, started.elapsed());
-        // The query is omitted, because that of a presigned URL is a credential.
+        // The query is not logged, because the query of a presigned URL is a credential.
         let path = uri.path();
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             tracing::warn!(%peer, request_id, operation, path, "a request has failed");
@@ -439,7 +448,8 @@ fn add_request_id(response: &mut HttpResponse) -> String {
     let id = format!("{:016X}", rand::random::<u64>());
     let value = HeaderValue::from_str(&id).expect("digits are valid");
     response.headers_mut().insert("x-amz-request-id", value);
-    // s3s has serialized the error already, and creates many of them itself.
+    // The id is spliced into the XML text, because s3s has already serialized the error, and
+    // creates many errors itself without calling the gateway's code.
     if !response.status().is_success()
         && let Some(document) = response.body().bytes()
         && let Some(start) = document.strip_suffix(ERROR_END)

@@ -1,4 +1,8 @@
-//! Admits a request whose signature s3s has verified, before its body is read.
+//! Admits a request after s3s has verified its signature, and before its body is read.
+//!
+//! [`RequestGate`] finds the session of the request's access key, refuses unsupported options, and
+//! waits until the request gets its *turns*, the permits that limit the memory of all requests in
+//! progress (see [`super::turns`]).
 
 use std::sync::Arc;
 
@@ -22,17 +26,20 @@ use crate::{
     metrics::OperationLabel,
 };
 
-/// Maximum size of an XML body, which suffices for 10,000 parts or 1,000 keys, and of a signed chunk.
+/// Maximum size in bytes of what s3s buffers whole: an XML body, or one chunk of a body with signed
+/// chunks. It suffices for the XML of 10,000 parts or 1,000 keys.
 pub(crate) const BUFFERED_BODY_BYTES_MAX: usize = 4 << 20;
 
-/// What a request holds until it ends.
+/// The resources that a request holds until it ends. The reference to the connection marks that
+/// connection as busy.
 struct RequestTurn {
     _permits: Vec<OwnedSemaphorePermit>,
     _share: Arc<RequestShare>,
     _connection: Arc<OpenConnection>,
 }
 
-/// A request that is in progress. It is in the request's extensions, and clones share its turn.
+/// A request that is in progress. The gate stores this value in the request's extensions. The
+/// request's turns are released when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct AdmittedRequest {
     session: Arc<KeySession>,
@@ -55,7 +62,8 @@ impl AdmittedRequest {
     }
 }
 
-/// Provides s3s with secrets, and admits requests. Clones share the turns.
+/// The hooks through which s3s gets the secret of an access key and asks whether a request may run.
+/// Clones share one pool of turns.
 #[derive(Clone)]
 pub(crate) struct RequestGate {
     sessions: Arc<SessionTable>,
@@ -71,7 +79,8 @@ impl RequestGate {
     }
 }
 
-/// Returns the number of turns of a request: one, and one for each MiB of its body that s3s may buffer.
+/// Returns the number of turns of a request: one, and one for each MiB of its body that s3s may
+/// buffer.
 fn turns_for(operation: &str, headers: &HeaderMap) -> u32 {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     let has_signed_chunks =

@@ -1,7 +1,8 @@
-//! The open connections, and who has them.
+//! Limits the number of open connections, and shares them fairly between requesters.
 //!
-//! The gateway always accepts a connection. If it then has too many, it closes one of whoever has the most.
-//! With a plain limit, a peer that only opens connections would leave everybody else in the listen queue.
+//! The gateway accepts every connection. If it then has too many, it closes a connection of the
+//! requester that has the most. If it stopped accepting at the limit instead, a peer that opens
+//! connections and sends nothing would leave all other clients waiting in the listen queue.
 
 use std::{
     cmp::Reverse,
@@ -16,18 +17,18 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections.
 pub(crate) const CONNECTIONS_MAX: usize = 2048;
-/// Maximum number of those on which no request has had a valid signature yet.
+/// Maximum number of connections on which no request has had a valid signature yet.
 const ANONYMOUS_MAX: usize = CONNECTIONS_MAX / 2;
 
-/// The party among which connections and requests are shared.
+/// The party to which a connection or a request is charged when the limits are shared out.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Requester {
-    /// A peer that has shown no signature, by its network.
+    /// A peer that has not sent a valid signature yet, identified by its network.
     Anonymous(IpAddr),
     /// The holders of a secret key.
     Key(AccessKeyId),
-    /// The holders of URLs that a key has signed, by their network. They may be strangers, so they must not
-    /// use up the share of the key.
+    /// The clients in one network that use the presigned URLs of a key. They may be strangers to
+    /// the key's owner, so they must not use up the share of the key itself.
     PresignedUrl(AccessKeyId, IpAddr),
 }
 
@@ -36,7 +37,9 @@ impl Requester {
         matches!(self, Self::Anonymous(_))
     }
 
-    /// Joins the holders of a key's URLs, so that many networks do not make them look modest.
+    /// Returns the requester under which connections are counted for eviction. All presigned URLs
+    /// of a key count together. Otherwise a peer that spreads its connections over many networks
+    /// would never be the one with the most connections.
     fn group(self) -> Self {
         match self {
             Self::PresignedUrl(key, _) => Self::PresignedUrl(key, Ipv6Addr::UNSPECIFIED.into()),
@@ -52,7 +55,8 @@ struct ConnectionEntry {
 }
 
 impl ConnectionEntry {
-    /// The task of the connection has one reference, and a request in progress has another.
+    /// Returns whether a request is in progress. The task of the connection holds one reference to
+    /// it, and a request in progress holds another.
     fn is_busy(&self) -> bool {
         self.connection.strong_count() > 1
     }
@@ -65,7 +69,9 @@ struct ConnectionEntries {
 }
 
 impl ConnectionEntries {
-    /// Returns the connection that must make room for a new one, if there is no room.
+    /// Returns the connection to close before a new one is added, or `None` if no limit is reached.
+    /// The victim belongs to the requester with the most connections. An idle connection is chosen
+    /// before a busy one, and an old one before a new one.
     fn choose_victim(&self) -> Option<u64> {
         if self.by_id.len() < ANONYMOUS_MAX {
             return None;
@@ -95,12 +101,14 @@ impl ConnectionEntries {
     }
 }
 
-/// All connections of a gateway. Clones share them.
+/// All connections of a gateway. Clones share the table.
 #[derive(Clone, Default)]
 pub(crate) struct ConnectionTable(Arc<Mutex<ConnectionEntries>>);
 
 impl ConnectionTable {
-    /// Adds a connection from `address`, which counts until the result is dropped or evicted.
+    /// Adds a connection from `address`, and evicts another if a limit is reached. The new
+    /// connection counts against the limits until the returned value is dropped or the connection
+    /// is evicted.
     pub(crate) fn open(&self, address: IpAddr) -> Arc<OpenConnection> {
         let mut entries = self.0.lock();
         if let Some(victim) = entries
@@ -127,7 +135,8 @@ impl ConnectionTable {
     }
 }
 
-/// One IPv6 host can use any address of its /64.
+/// Returns the network by which a peer is identified: its IPv4 address, or its IPv6 /64 prefix,
+/// because one IPv6 host can use any address of its /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -148,7 +157,7 @@ impl OpenConnection {
         self.network
     }
 
-    /// Is cancelled when the connection must be closed.
+    /// Returns the token that is cancelled when the connection must be closed.
     pub(crate) fn eviction(&self) -> &CancellationToken {
         &self.evicted
     }

@@ -1,5 +1,8 @@
-//! Refuses requests for their form: first those that are costly or ambiguous before their signature is
-//! verified, and then those that ask for something that the gateway does not do.
+//! Refuses requests because of their form, in two stages.
+//!
+//! [`check_unverified`] runs before the signature is verified, and refuses requests that would be
+//! costly to verify or that are ambiguous. [`check_options`] runs afterwards, and refuses requests
+//! for features that the gateway does not have.
 
 use std::{borrow::Cow, collections::HashSet};
 
@@ -8,14 +11,16 @@ use s3s::S3ErrorCode;
 
 use crate::error::{Result, not_implemented, reject};
 
-/// Maximum size of the names and values of the headers in bytes: twice that of Amazon S3.
+/// Maximum total size of the names and values of a request's headers, in bytes. It is twice the
+/// limit of Amazon S3.
 pub(crate) const HEADER_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of signed headers, which is the number of headers that hyper accepts.
 const SIGNED_HEADERS_MAX: usize = 100;
 const AMZ_PREFIX: &str = "x-amz-";
 
-/// The starts of the `x-amz-` headers that ask for a protection or an effect which the gateway does not give.
-/// Ignoring one would leave data unencrypted, unlocked or in another place than the client believes.
+/// Name prefixes, after `x-amz-`, of the headers that ask for a protection or an effect which the
+/// gateway does not provide. If the gateway ignored such a header, the data would be unencrypted,
+/// unlocked or in another place than the client believes.
 const UNSUPPORTED_OPTIONS: [&str; 10] = [
     "copy-source-server-side-encryption",
     "expected-bucket-owner",
@@ -28,7 +33,8 @@ const UNSUPPORTED_OPTIONS: [&str; 10] = [
     "website-redirect-location",
     "write-offset-bytes",
 ];
-/// The starts of the `x-amz-` headers that have an effect, but only as headers.
+/// Name prefixes, after `x-amz-`, of the options that the gateway supports as headers but would not
+/// see as query parameters.
 const HEADER_OPTIONS: [&str; 7] = [
     "checksum-",
     "copy-source",
@@ -48,14 +54,16 @@ pub(crate) fn is_presigned(uri: &Uri) -> bool {
     query_of(uri).any(|(name, _)| name == "X-Amz-Signature" || name == "Signature")
 }
 
-/// Checks a request from anybody. It must run before s3s sees the request.
+/// Checks a request whose sender is not authenticated yet. This check must run before s3s sees the
+/// request.
 pub(crate) fn check_unverified<B>(request: &Request<B>) -> Result<()> {
     let headers = request.headers();
     refuse_form_upload(request.method(), headers)?;
     let sizes = headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());
-    // s3s copies a header for each time that the signature lists it, so the two sizes multiply.
+    // s3s copies a header once for each time that the signature lists it, so the memory that it
+    // needs is the size of the headers times the number of signed headers. Both are limited.
     let separators = |list: &[u8]| list.iter().filter(|byte| **byte == b';').count();
     let authorization = headers.get_all(header::AUTHORIZATION).iter();
     let mut signed_headers: usize = authorization
@@ -66,8 +74,9 @@ pub(crate) fn check_unverified<B>(request: &Request<B>) -> Result<()> {
         if name == "X-Amz-SignedHeaders" {
             signed_headers += separators(value.as_bytes());
         }
-        // s3s omits a repeated parameter from a signature of version 2, but selects the operation by it.
-        // The holder of a URL could thus turn it into another request.
+        // s3s leaves a repeated parameter out when it verifies a version 2 signature, but still
+        // uses the parameter to select the operation. By adding a parameter twice, the holder of a
+        // presigned URL could turn the URL into another operation.
         if !names.insert(name) {
             return Err(reject(
                 S3ErrorCode::InvalidArgument,
@@ -84,9 +93,12 @@ pub(crate) fn check_unverified<B>(request: &Request<B>) -> Result<()> {
     Ok(())
 }
 
-/// The signature of a form is one of its fields, so s3s buffers the fields, and expands `${filename}`
-/// in them, before it knows who has sent them. Its limits on their sizes multiply: a peer without a
-/// key could make the gateway allocate gigabytes with one request.
+/// Refuses an upload from an HTML form.
+///
+/// The signature of a form is one of its fields, so s3s buffers the fields, and expands
+/// `${filename}` in them, before it knows who has sent them. The expansion multiplies the sizes
+/// that s3s limits: a peer without a key could make the gateway allocate gigabytes with one
+/// request.
 fn refuse_form_upload(method: &Method, headers: &HeaderMap) -> Result<()> {
     let mut types = headers.get_all(header::CONTENT_TYPE).iter();
     let is_form = types.any(|value| {
@@ -99,8 +111,9 @@ fn refuse_form_upload(method: &Method, headers: &HeaderMap) -> Result<()> {
     Ok(())
 }
 
-/// Checks the options of a request for `operation`. As on Amazon S3, unknown ones are ignored: clients keep
-/// adding them, and send them by default.
+/// Checks the headers and the query parameters of a request for `operation`. As on Amazon S3,
+/// unknown `x-amz-` options are ignored, because new releases of clients keep adding options and
+/// send them by default.
 pub(crate) fn check_options(operation: &str, uri: &Uri, headers: &HeaderMap) -> Result<()> {
     for (name, value) in headers {
         if let Some(option) = name.as_str().strip_prefix(AMZ_PREFIX)
@@ -109,13 +122,16 @@ pub(crate) fn check_options(operation: &str, uri: &Uri, headers: &HeaderMap) -> 
             return Err(not_implemented(&format!("this use of the header {name}")));
         }
     }
-    // Version 2 does not sign the prefix, so the holder of the URL could list the whole bucket.
+    // A version 2 signature does not cover the `prefix` parameter, so the holder of the URL could
+    // list the whole bucket.
     if operation.starts_with("ListObject") && query_of(uri).any(|(name, _)| name == "Signature") {
         return Err(not_implemented(
             "listings that are presigned with signature version 2; use version 4",
         ));
     }
-    // s3s selects these if it does not know the subresource that a PUT or a DELETE names.
+    // s3s falls back to these operations if a PUT or a DELETE names a subresource that it does not
+    // know. `DELETE /bucket?unknown` would then delete the bucket, so these operations accept only
+    // known parameters.
     let is_fallback = matches!(
         operation,
         "CopyObject" | "CreateBucket" | "DeleteBucket" | "DeleteObject" | "PutObject"
@@ -137,10 +153,12 @@ pub(crate) fn check_options(operation: &str, uri: &Uri, headers: &HeaderMap) -> 
                 ];
                 !is_fallback || known.contains(&name.as_str())
             }
-            // Added by default, and computed without the body, so Amazon S3 ignores them too.
+            // SDKs add this parameter to a presigned URL by default. Its value is the CRC of an
+            // empty body and not of the real one, so Amazon S3 ignores it too.
             Some("checksum-crc32") => value == "AAAAAA==",
             Some("checksum-mode") => true,
-            // Others move headers there, where s3s does not look for them.
+            // Some SDKs move headers into the query, where s3s does not look for them. The option
+            // would silently have no effect.
             Some(option) => {
                 !is_unsupported(option, value.as_bytes())
                     && !HEADER_OPTIONS.iter().any(|start| option.starts_with(start))
@@ -158,7 +176,7 @@ pub(crate) fn check_options(operation: &str, uri: &Uri, headers: &HeaderMap) -> 
 
 fn is_unsupported(option: &str, value: &[u8]) -> bool {
     match option {
-        // Nobody but the owner is meant to gain access.
+        // These two canned ACLs give access to nobody but the owner, so they need no action.
         "acl" => value != b"private" && value != b"bucket-owner-full-control",
         "storage-class" => value != b"STANDARD",
         "bucket-object-lock-enabled" => !value.eq_ignore_ascii_case(b"false"),

@@ -1,7 +1,9 @@
-//! The clients with which the gateway acts for access keys.
+//! The cluster clients with which the gateway acts on behalf of access keys.
 //!
-//! The gateway's own credential reaches no file. It obtains the credential of a key from the leader,
-//! and every request makes at least one call with that, so a revocation takes effect at once.
+//! The gateway's own credential gives access to no file. For each access key, the gateway obtains
+//! the key's secret and a cluster credential from the metadata leader, and keeps them in a
+//! [`KeySession`]. Every S3 request makes at least one call to the leader with the key's
+//! credential, so revoking a key takes effect at once although its session is cached.
 
 use std::{
     collections::BTreeSet,
@@ -26,15 +28,18 @@ use crate::{
     model::{directory::EmptiedDirectories, path::find_buckets, upload_area::UploadArea},
 };
 
-/// Maximum number of access keys that have a client between their requests.
+/// Maximum number of sessions that are cached. The least recently used one is evicted.
 const SESSIONS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
-/// A client is replaced after this time, which also ends the sessions of idle keys.
+/// Age at which a session is dropped from the cache, so that the sessions of idle keys end. The
+/// next request with the key opens a new session.
 const SESSION_LIFETIME: Duration = Duration::from_secs(600);
-/// Sizes the caches of each client, which get a sixteenth of it, in bytes.
+/// The memory setting of each key's client, in bytes. The client's caches get a sixteenth of it.
 const CLIENT_MEMORY_BYTES: u64 = 16 << 20;
-/// Maximum number of concurrent requests for keys. Anyone can cause one, with an id that is made up.
+/// Maximum number of concurrent lookups of access keys at the leader. Anyone can cause a lookup by
+/// sending a request with an invented key id, so the load on the leader must be bounded.
 const KEY_LOOKUPS_MAX: usize = 4;
-/// The time that one round of cleaning up spends on one access key, so that no key can keep it from the others.
+/// Maximum time that one round of cleanup spends on one access key, so that a key with much to
+/// clean up cannot starve the other keys.
 const KEY_CLEANUP_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// An access key that is in use. Dropping it closes its session.
@@ -66,7 +71,8 @@ impl KeySession {
         &self.url_turns
     }
 
-    /// Has the implied directory `path` removed later, with this key.
+    /// Schedules the removal of `path`, an implied directory that has lost its last object. The
+    /// periodic cleanup removes it with this key's credential.
     pub(crate) fn remove_later(&self, path: Vec<u8>) {
         self.emptied.insert(self.id, path);
     }
@@ -78,9 +84,10 @@ impl KeySession {
                 .remove_expired(now_ns, expiry)
                 .await
             {
-                // The user of the key cannot have uploads there.
+                // The key's user has no access to this bucket, and so has no uploads in it.
                 Err(error) if error.is(ErrorCode::PermissionDenied) => {}
-                // A user of a mount can cause this, and must not affect the other buckets.
+                // A user of a mount can cause such an error in one bucket. It must not stop the
+                // cleanup of the other buckets.
                 Err(error) => {
                     tracing::warn!(bucket, %error, "cannot remove abandoned multipart uploads")
                 }
@@ -100,7 +107,8 @@ impl Drop for KeySession {
 
 /// The sessions of the access keys that were used recently.
 pub(crate) struct SessionTable {
-    /// Has the gateway's own credential, and the memory budget of all sessions.
+    /// The client with the gateway's own credential. The clients of all sessions share its memory
+    /// budget.
     gateway: Client,
     sessions: Mutex<LruCache<AccessKeyId, Arc<KeySession>>>,
     lookups: Semaphore,
@@ -138,13 +146,15 @@ impl SessionTable {
             }
             session => session?,
         };
-        // Concurrent first requests share one session, and so one limit.
+        // If several first requests with this key have each opened a session, all use the session
+        // that was inserted first, so that they share one limit for presigned URLs.
         Ok(Arc::clone(
             self.sessions.lock().get_or_insert(id, || Arc::new(session)),
         ))
     }
 
-    /// The client contacts the cluster with its first request.
+    /// Obtains the secret and the credential of a key from the leader, and creates the key's
+    /// client. That client connects only when it makes its first request.
     async fn open(&self, id: AccessKeyId) -> Result<KeySession> {
         let permit = timeout(self.gateway.options().deadline, self.lookups.acquire());
         let _permit = permit.await.map_err(|_| {
@@ -160,7 +170,8 @@ impl SessionTable {
             .add_dependent(&credentials);
         let options = Options {
             credentials,
-            // The nodes with which the gateway has started may all be gone.
+            // Use the current addresses. The metadata nodes that the gateway was started with may
+            // all have been replaced.
             meta: AdminClient::new(&self.gateway).meta_addresses(),
             memory_bytes: CLIENT_MEMORY_BYTES,
             ..self.gateway.options().clone()
@@ -176,7 +187,8 @@ impl SessionTable {
         })
     }
 
-    /// Forgets the sessions that have reached their lifetime. Each ends with its last request.
+    /// Drops the sessions that are older than [`SESSION_LIFETIME`] from the cache. Each session
+    /// closes when its last request ends.
     pub(crate) fn retire_old(&self) {
         let mut sessions = self.sessions.lock();
         let old = sessions
@@ -187,8 +199,9 @@ impl SessionTable {
         }
     }
 
-    /// Renews the credentials of the keys at once if the gateway has learned of a change of the authorities.
-    /// A rotation waits for that, and their clients would notice it only after several seconds.
+    /// Renews the credential of each session that trusts other certificate authorities than the
+    /// gateway does. A rotation of the authority waits for these renewals, and the keys' clients
+    /// would notice the change by themselves only after several seconds.
     pub(crate) async fn follow_authorities(&self, time_limit: Duration) {
         let authorities_of =
             |client: &Client| client.options().credentials.trust_bundle().authorities;
@@ -210,14 +223,15 @@ impl SessionTable {
         join_all(outdated.iter().map(renew)).await;
     }
 
-    /// For all access keys, removes the multipart uploads that have been idle for `upload_expiry`, and the
-    /// implied directories that have been empty for `directory_delay`.
+    /// For all access keys, removes the multipart uploads that have been idle for `upload_expiry`,
+    /// and the implied directories that have been empty for `directory_delay`.
     pub(crate) async fn clean_up(
         &self,
         upload_expiry: Duration,
         directory_delay: Duration,
     ) -> Result<()> {
-        // This also learns the time of the cluster, so the gateway's own clock does not matter.
+        // The refresh also learns the cluster time, so expiry does not depend on the gateway's own
+        // clock.
         self.gateway
             .refresh_credentials(self.gateway.options().deadline)
             .await?;
@@ -259,7 +273,8 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Closes the sessions that no request uses.
+    /// Drops all cached sessions, waits until the dropped ones have closed, and closes the
+    /// gateway's own client. A session that a request still uses is not waited for.
     pub(crate) async fn close(&self) {
         self.sessions.lock().clear();
         self.closing.close();

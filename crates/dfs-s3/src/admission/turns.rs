@@ -1,8 +1,10 @@
 //! Limits the memory of the requests in progress, and shares it fairly.
 //!
-//! A request needs *turns*, each of which stands for about 1 MiB of buffers. A peer can keep its turns for as
-//! long as it sends or accepts a byte now and then, so each [`Requester`] gets only a share of them. A few
-//! peers together could still take all. Every requester therefore also has reserved turns of its own.
+//! A *turn* is a semaphore permit that stands for about 1 MiB of buffers, and a request holds its
+//! turns until it ends. A peer can keep a request open indefinitely by sending or accepting a byte
+//! now and then, so each [`Requester`] may hold only a part of the shared turns. A few requesters
+//! together could still take all shared turns. Every requester therefore also has a small reserve
+//! of its own.
 
 use std::{
     collections::HashMap,
@@ -19,24 +21,30 @@ use crate::error::{Result, reject};
 
 /// The number of turns that all requesters share.
 const SHARED_TURNS: usize = 256;
-/// The most of them that an access key gets.
+/// Maximum number of shared turns for the requests that are signed directly with one access key.
 const KEY_TURNS_MAX: usize = SHARED_TURNS / 2;
-/// The most of them that all presigned URLs of an access key get.
+/// Maximum number of shared turns for all presigned URLs of one access key.
 const KEY_URL_TURNS_MAX: usize = SHARED_TURNS / 2;
-/// The most of those that one network gets.
+/// Maximum number of shared turns for the presigned URLs of one access key that are used from one
+/// network (an IPv4 address or an IPv6 /64).
 const URL_TURNS_MAX: usize = KEY_URL_TURNS_MAX / 2;
-/// The number of requests that a requester can have in progress, whatever the others do.
+/// The number of requests that a requester can have in progress even if other requesters hold all
+/// shared turns.
 const RESERVED_TURNS: usize = 2;
-/// The most of those for all presigned URLs of an access key, so that memory does not grow with the networks.
+/// Maximum number of requests with presigned URLs of one access key that run on reserved turns.
+/// Each network is a requester with its own reserve, so without this limit, memory would grow with
+/// the number of networks.
 const KEY_URL_RESERVED_MAX: usize = 32;
-/// How long a request waits for its turn.
+/// How long a request waits for its turns before it fails with `SlowDown`.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The turns of one requester. It exists while that has requests.
+/// The semaphores that limit one requester. The value exists only while the requester has requests
+/// that are waiting or in progress.
 pub(crate) struct RequestShare {
-    /// A request needs its turns from each of these in order. The last has the shared turns.
+    /// A request acquires its turns from each of these semaphores, in order. The last semaphore
+    /// holds the turns that all requesters share.
     limits: Vec<Arc<Semaphore>>,
-    /// Or else one turn from each of these.
+    /// Alternatively, a request of any size runs with one permit from each of these semaphores.
     reserves: Vec<Arc<Semaphore>>,
 }
 
@@ -69,7 +77,8 @@ impl TurnPool {
         }
     }
 
-    /// Returns the share of `requester`. `url_turns` are those of the access key that has signed the request.
+    /// Returns the share of `requester`. `url_turns` are those of the access key that has signed
+    /// the request.
     pub(crate) fn share_of(&self, requester: Requester, url_turns: &UrlTurns) -> Arc<RequestShare> {
         let mut shares = self.shares.lock();
         if let Some(share) = shares.get(&requester).and_then(Weak::upgrade) {

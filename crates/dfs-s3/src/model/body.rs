@@ -15,7 +15,7 @@ use s3s::{
 use super::checksum::{ChecksumAlgorithm, ObjectChecksum, RunningChecksum};
 use crate::error::{GatewayError, Result, reject};
 
-/// Smaller frames are joined before they are written, in bytes.
+/// Frames of the body are joined until they have this many bytes, and then written to the file.
 const PIECE_BYTES: usize = 128 << 10;
 
 /// A checksum that the client has sent in a header, or will send in a trailer.
@@ -55,7 +55,7 @@ pub(crate) struct UploadBody {
     expected_md5: Option<Vec<u8>>,
     checksum: Option<RunningChecksum>,
     expected_checksum: Option<ExpectedChecksum>,
-    /// Whether the client sends the body only once it is asked for.
+    /// Whether the client has sent `Expect: 100-continue` and still waits to be asked for the body.
     awaits_continue: bool,
     is_finished: bool,
     has_waited: bool,
@@ -67,7 +67,8 @@ impl UploadBody {
         stream: Option<StreamingBlob>,
         length: Option<i64>,
     ) -> Result<Self> {
-        // An `aws-chunked` body may itself be sent in the chunks of HTTP.
+        // The length of an `aws-chunked` body is in this header. `Content-Length` includes the
+        // framing, and is absent if the body also uses the chunked transfer encoding of HTTP.
         let decoded = request.headers.get("x-amz-decoded-content-length");
         let decoded = decoded.and_then(|length| length.to_str().ok()?.parse().ok());
         let length = decoded
@@ -104,7 +105,8 @@ impl UploadBody {
         })
     }
 
-    /// Computes a checksum with `algorithm`, even if the client sends none. It must precede the first read.
+    /// Makes the body compute a checksum with `algorithm`, even if the client sends none. Must be
+    /// called before the body is read. Fails if the client sends a checksum with another algorithm.
     pub(crate) fn require_checksum(&mut self, algorithm: ChecksumAlgorithm) -> Result<()> {
         if self
             .expected_checksum
@@ -118,7 +120,8 @@ impl UploadBody {
         Ok(())
     }
 
-    /// Returns whether a part of the body had not arrived when it was needed, so that any time may have passed.
+    /// Returns whether reading the body has had to wait for the client. If so, an arbitrary time
+    /// may have passed since the request began, and earlier lookups may be out of date.
     pub(crate) fn has_waited(&self) -> bool {
         self.has_waited
     }
@@ -144,8 +147,9 @@ impl UploadBody {
         self.verify()
     }
 
-    /// Receives the rest of the body of a request that has failed. Most clients read the response only
-    /// after they have sent everything, and would report a broken connection instead of the error.
+    /// Receives the rest of the body of a request that has failed. Most clients read the response
+    /// only after they have sent everything, and would report a broken connection instead of the
+    /// error.
     pub(crate) async fn drain(&mut self) {
         if !self.awaits_continue && !self.is_finished {
             while let Some(Ok(_)) = self.stream.next().await {}
@@ -173,7 +177,9 @@ impl UploadBody {
     }
 
     async fn next_frame(&mut self) -> Option<std::result::Result<Bytes, StdError>> {
-        // The connection runs on this task too, and hands over what it has received only when this one yields.
+        // hyper drives the connection on this same task, and hands over the bytes that it has
+        // received only when the handler yields. So yield twice before concluding that the client
+        // is slow.
         let attempts = if self.has_waited { 0 } else { 2 };
         for _ in 0..attempts {
             if let Some(frame) = self.stream.next().now_or_never() {

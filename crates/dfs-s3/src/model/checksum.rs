@@ -1,4 +1,5 @@
-//! The checksums that clients send or ask for, of an object, of a part, and over all parts.
+//! The additional checksums of S3 (`x-amz-checksum-*`): how they are parsed, computed and stored,
+//! and how the checksum of a multipart object is derived from the checksums of its parts.
 
 use std::ops::Range;
 
@@ -20,12 +21,14 @@ const HEADER_PREFIX: &str = "x-amz-checksum-";
 /// Headers with that prefix which carry no checksum.
 const HEADER_OPTIONS: [&str; 3] = ["algorithm", "mode", "type"];
 
-/// The most that one request reads for a checksum, which is the most that Amazon S3 copies.
+/// Maximum number of bytes that one request reads to compute a checksum. It is the size limit of a
+/// copy on Amazon S3.
 const READ_BYTES_MAX: u64 = 5 << 30;
 /// Bytes per read when a checksum is computed from stored data.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// Builds a structure of s3s, whose checksum fields come from an `Option<&ObjectChecksum>`.
+/// Builds the s3s structure `$structure` from `$fields`, and fills its five checksum fields from an
+/// `Option<&ObjectChecksum>`.
 macro_rules! with_checksum {
     ($checksum:expr, $structure:ident { $($fields:tt)* }) => {{
         let checksum: Option<&$crate::model::checksum::ObjectChecksum> = $checksum;
@@ -120,7 +123,8 @@ impl ChecksumAlgorithm {
         }
     }
 
-    /// The CRCs of parts give that of their concatenation, which hashes do not.
+    /// Returns the CRC variant, or `None` for a hash. The CRC of a whole object can be computed
+    /// from the CRCs of its parts, which is impossible with hashes.
     fn crc(self) -> Option<CrcAlgorithm> {
         match self {
             Self::Crc32 => Some(CrcAlgorithm::Crc32IsoHdlc),
@@ -131,7 +135,7 @@ impl ChecksumAlgorithm {
     }
 }
 
-/// Computes a checksum.
+/// A checksum that is computed incrementally.
 pub(crate) struct RunningChecksum {
     algorithm: ChecksumAlgorithm,
     hasher: Box<ChecksumHasher>,
@@ -173,7 +177,8 @@ impl RunningChecksum {
 pub(crate) struct ObjectChecksum {
     algorithm: ChecksumAlgorithm,
     digest: Vec<u8>,
-    /// For a composite checksum, which covers the checksums of the parts: their number.
+    /// The number of parts, if the checksum is composite: computed over the checksums of the parts
+    /// instead of the content.
     parts: Option<u16>,
 }
 
@@ -198,8 +203,9 @@ impl ObjectChecksum {
         Self::parse(ChecksumAlgorithm::parse(algorithm).ok()?, value)
     }
 
-    /// Encodes the checksums of all parts of an object as the name of their algorithm, a space, and the digests.
-    /// Returns `None` if a part has none, if their algorithms differ, or if they do not fit into an attribute.
+    /// Encodes the checksums of all parts of an object as the name of their algorithm, a space, and
+    /// the digests. Returns `None` if a part has none, if their algorithms differ, or if they do
+    /// not fit into an attribute.
     pub(crate) fn encode_parts(parts: &[Option<&Self>]) -> Option<Vec<u8>> {
         let algorithm = parts.first()?.as_ref()?.algorithm;
         let mut encoded = format!("{} ", algorithm.name()).into_bytes();
@@ -221,7 +227,8 @@ impl ObjectChecksum {
         })
     }
 
-    /// Reads `range` of the version of a file that has the attributes `attr`.
+    /// Computes the checksum of `range` of a file by reading it. Only the version of the file that
+    /// `attr` describes is read.
     pub(crate) async fn of_content(
         client: &Client,
         attr: &Attr,
@@ -248,7 +255,8 @@ impl ObjectChecksum {
                 for piece in pieces.map_err(unless_changed)? {
                     running.update(&piece);
                 }
-                // Reading a hole never waits.
+                // Reading a hole completes without waiting, so a large sparse file would otherwise
+                // block this runtime thread.
                 tokio::task::yield_now().await;
             }
         }
@@ -303,14 +311,14 @@ impl ObjectChecksum {
 /// How a multipart upload derives the checksum of its object from those of the parts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChecksumPlan {
-    /// The checksum of their checksums.
+    /// The checksum of the concatenated checksums of the parts.
     Composite(ChecksumAlgorithm),
     /// The CRC of the whole content.
     FullObject(ChecksumAlgorithm),
 }
 
 impl ChecksumPlan {
-    /// Without a `checksum_type`, chooses the one that Amazon S3 does.
+    /// Without a `checksum_type`, chooses the type that Amazon S3 uses by default for `algorithm`.
     pub(crate) fn new(algorithm: ChecksumAlgorithm, checksum_type: Option<&str>) -> Result<Self> {
         match checksum_type {
             None if algorithm == ChecksumAlgorithm::Crc64Nvme => Ok(Self::FullObject(algorithm)),
@@ -359,7 +367,8 @@ impl ChecksumPlan {
         })
     }
 
-    /// Combines the checksums of the parts, each with the size of its part. They must have this algorithm.
+    /// Computes the checksum of the object from the checksum and the size of each part. All
+    /// checksums must have the plan's algorithm.
     pub(crate) fn combine(self, parts: &[(&ObjectChecksum, u64)]) -> ObjectChecksum {
         let algorithm = self.algorithm();
         if let (Self::FullObject(_), Some(crc)) = (self, algorithm.crc()) {

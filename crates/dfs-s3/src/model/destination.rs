@@ -1,8 +1,10 @@
-//! The steps of a write: a file without a name gets the content and the attributes, and one commit
-//! gives it the name. A failure before that leaves no trace.
+//! The steps by which an object is written. The gateway creates a file without a name, gives it the
+//! content and the attributes, and then publishes it: one metadata commit gives the file its name.
+//! A write that fails earlier leaves no trace.
 //!
-//! Missing directories are created just before the commit, and marked as implied. Empty ones are removed
-//! after a while, so a write creates them again if they vanish under it.
+//! Missing parent directories are created just before the commit, and marked as implied (see
+//! [`super::directory_mark`]). Gateways remove implied directories that stay empty, so a directory
+//! can vanish between its creation and the commit. The write then creates it again.
 
 use std::ops::{Deref, Range};
 
@@ -27,12 +29,14 @@ pub(crate) const FILE_MODE: u32 = 0o666;
 /// Maximum attempts of a write whose directories are removed concurrently.
 const ATTEMPTS_MAX: usize = 32;
 
-/// A file that has no name yet. Dropping it also gives up a commit that is still being retried, which
-/// could otherwise overwrite a later PUT.
+/// A file that has no name yet. Dropping the value discards the file, and abandons a commit that
+/// the client is still retrying. Otherwise that commit could succeed after its request has failed,
+/// and overwrite the object of a later PUT.
 pub(crate) struct PendingObject(ClusterFile);
 
 impl PendingObject {
-    /// Creates a file that belongs to the owner of `dir`, unless the access key has a user.
+    /// Creates an unnamed file. It belongs to the user of the access key, or to the owner of `dir`
+    /// if the key has no user.
     pub(crate) async fn create(client: &Client, dir: &Attr) -> Result<Self> {
         Self::create_as(client, dir, dir, FILE_MODE).await
     }
@@ -47,13 +51,15 @@ impl PendingObject {
         Ok(Self(client.create_unnamed(dir, file).await?))
     }
 
-    /// Sets the attributes that are committed with the content, which must be complete.
+    /// Sets the entity tag and `xattrs`, which are committed together with the content. The content
+    /// must be completely written.
     pub(crate) async fn describe(&self, etag: &str, xattrs: &Xattrs) -> Result<()> {
         let value = object::bind_etag(self.ino(), 1, etag);
         self.setxattr(OBJECT_XATTR.as_bytes(), &value, XattrMode::Any)
             .await?;
         if xattrs.keys().any(|name| describes_object_content(name)) {
-            // Otherwise the commit could choose another time than the stamp has.
+            // Fix the modification time. Otherwise the commit could choose a time that differs from
+            // the time in the stamp.
             let attr = self.set_attr(SetAttr {
                 mtime: Some(SetTime::At(self.attr().mtime)),
                 ..SetAttr::default()
@@ -71,7 +77,8 @@ impl PendingObject {
         Ok(())
     }
 
-    /// Clones `range` of the version of a file that has the attributes `source` to `offset`.
+    /// Clones `range` of the file `source` to `offset` in this file. Fails with a retryable error
+    /// if the source no longer has the version that `source` describes.
     pub(crate) async fn clone_from(
         &self,
         client: &Client,
@@ -85,7 +92,8 @@ impl PendingObject {
         let file = client.open_file(source.ino).await?;
         self.copy_from(&file, range.start, offset, range.end - range.start)
             .await?;
-        // Versions only grow, so the clone is of this one if the source still has it.
+        // Versions only increase. If the source has the expected version after the clone, it also
+        // had that version during the clone.
         if FileVersion::of(&client.getattr(source.ino).await?) != FileVersion::of(source) {
             return Err(contended("the source of the copy"));
         }
@@ -107,7 +115,7 @@ impl Drop for PendingObject {
     }
 }
 
-/// The conditions of a write.
+/// The `If-Match` and `If-None-Match` conditions of a write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteConditions<'a> {
     pub(crate) if_match: Option<&'a ETagCondition>,
@@ -119,7 +127,8 @@ impl WriteConditions<'_> {
         self.if_match.is_none() && self.if_none_match.is_none()
     }
 
-    /// Translates the conditions into one that the state machine evaluates with the commit.
+    /// Translates the conditions into a [`PutCondition`], which the metadata state machine
+    /// evaluates atomically with the commit.
     async fn resolve(self, client: &Client, path: ObjectPath<'_>) -> Result<Option<PutCondition>> {
         match (self.if_match, self.if_none_match) {
             (None, None) => Ok(None),
@@ -146,7 +155,7 @@ impl WriteConditions<'_> {
     }
 }
 
-/// The place of an object that is being written.
+/// The path to which an object is being written, with what the last lookup has found on that path.
 pub(crate) struct Destination<'a> {
     client: &'a Client,
     path: ObjectPath<'a>,
@@ -156,7 +165,8 @@ pub(crate) struct Destination<'a> {
     directories: Vec<Attr>,
     /// The file that had the name when the write started.
     replaced: Option<Attr>,
-    /// Whether a directory that S3 does not show has the name.
+    /// Whether the object's name is taken by a directory that S3 does not show. Such a directory is
+    /// removed before the commit.
     has_hidden_directory: bool,
     /// The expiry policy of the deepest directory that exists.
     expire_after_s: Option<u32>,
@@ -183,13 +193,15 @@ impl<'a> Destination<'a> {
         Ok(destination)
     }
 
-    /// Looks up the directories again. If one was renamed during the upload, the object would otherwise replace
-    /// one under another key.
+    /// Looks up the directories again. If a mount has renamed one of them during the upload, a
+    /// commit to the inode from the first lookup would store the object under another key, and
+    /// could replace an object there.
     pub(crate) async fn refresh(&mut self) -> Result<()> {
         self.look_up().await.map(drop)
     }
 
-    /// Returns the regular file that has the name.
+    /// Looks up the path, and records its directories. Returns the regular file that has the
+    /// object's name, if there is one.
     async fn look_up(&mut self) -> Result<Option<Attr>> {
         let mut file = None;
         self.has_hidden_directory = false;
@@ -237,13 +249,15 @@ impl<'a> Destination<'a> {
         self.directories.last().expect("the bucket exists")
     }
 
-    /// Returns the directories that lead to the object, as far as they exist. The first is the bucket.
+    /// Returns the directories that lead to the object, as far as they exist. The first is the
+    /// bucket.
     pub(crate) fn directories(&self) -> &[Attr] {
         &self.directories
     }
 
-    /// Returns the mode for a new object with data from `source`. As with cp(1), the copy of a private file is
-    /// private too. So is one that leaves a private directory for a public one.
+    /// Returns the mode for a new object with data from `source`. As with cp(1), the copy of a
+    /// private file is private too. A copy is also private if a directory above the source keeps
+    /// other users out and no directory above the destination does.
     pub(crate) fn mode_for_copy_of(&self, source: &StoredObject) -> u32 {
         if source.is_enclosed() && !object::encloses(&self.directories) {
             return 0o600;
@@ -258,10 +272,12 @@ impl<'a> Destination<'a> {
             .credential()
             .scope
             .identity;
-        // Whether the directory passes its group on or not.
+        // The copy gets the group of the directory if that has the set-group-ID bit, and otherwise
+        // the group of the access key. Both must equal the group of the source.
         let keeps_group = source.gid == dir.gid && identity.map(dir.uid, dir.gid).1 == dir.gid;
         match source.mode {
-            // An ACL may exclude some users.
+            // A world-readable source counts as public only without an ACL, since an ACL may
+            // exclude some users.
             mode if mode & 0o004 != 0 && !source.xattrs.has_access_acl => FILE_MODE,
             mode if keeps_group && !has_acl => mode & 0o660,
             mode => mode & 0o600,
@@ -270,15 +286,17 @@ impl<'a> Destination<'a> {
 
     /// Creates the file for the content of a PUT, a copy or a multipart upload.
     ///
-    /// A new object gets `mode`, less the umask or within the default ACL, and belongs to the owner of its
-    /// directory unless the access key has a user. If it replaces a file, the commit gives it that file's
-    /// permissions as of that moment.
+    /// A new object gets `mode`, restricted by the umask or by the directory's default ACL. It
+    /// belongs to the user of the access key, or to the owner of its directory if the key has no
+    /// user. If the object replaces a file, the commit gives it the permissions which that file has
+    /// at the time of the commit.
     pub(crate) async fn create(&self, mode: u32) -> Result<PendingObject> {
         let dir = self.directory();
         let (owner, mode) = match &self.replaced {
             None => (dir, mode),
-            // A cluster of release 0.2.0 uses what is requested. Without the ACL, its mask must not become the
-            // permissions of the group.
+            // A cluster of release 0.2.0 does not copy the permissions in the commit, and uses the
+            // mode that is requested here. If the old file has an ACL, its group bits are the ACL's
+            // mask. The new file would have no ACL, so these bits would grant access to the group.
             Some(replaced) if replaced.xattrs.has_access_acl => (replaced, replaced.mode & 0o700),
             Some(replaced) => (replaced, replaced.mode & 0o777),
         };
@@ -332,8 +350,8 @@ impl<'a> Destination<'a> {
         Ok(())
     }
 
-    /// Creates the directory that the key names, or turns the existing one into an object. It gets
-    /// `xattrs` in place of those that it had.
+    /// Stores the object for a key that ends with a slash: creates the directory if it is missing,
+    /// and marks it as an object. `xattrs` replace the S3 attributes that the directory had.
     pub(crate) async fn publish_directory(&mut self, xattrs: &Xattrs) -> Result<Attr> {
         for _ in 0..ATTEMPTS_MAX {
             match self.mark_directory(xattrs).await {
@@ -348,14 +366,15 @@ impl<'a> Destination<'a> {
         self.create_directories(self.names.len()).await?;
         let client = self.client;
         let ino = self.directory().ino;
-        // First, because it protects the directory from being removed.
+        // Set the mark first, because it keeps the cleanup from removing the directory.
         let marked = client.setxattr(ino, OBJECT_XATTR.as_bytes(), MARKER, XattrMode::Any);
         let attr = marked.await?;
         replace_xattrs(client, ino, xattrs).await?;
         Ok(attr)
     }
 
-    /// Ensures that the first `count` names are directories.
+    /// Ensures that the first `count` components of the path are directories, and creates the
+    /// missing ones as implied directories.
     pub(crate) async fn create_directories(&mut self, count: usize) -> Result<()> {
         let client = self.client;
         while self.directories.len() < count {
@@ -366,7 +385,8 @@ impl<'a> Destination<'a> {
             let dir = match created.await {
                 Ok(change) => {
                     failpoint::hit(Failpoint::S3DirectoryCreated);
-                    // Another PUT may have made it an object meanwhile.
+                    // A concurrent PUT of `dir/` may already have marked the directory as an
+                    // object. That mark must stay.
                     let marked = directory::mark_implied(client, &change.attr, XattrMode::Create);
                     ignore(marked.await, ErrorCode::AlreadyExists)?;
                     change.attr
@@ -385,7 +405,8 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Gives an inode `xattrs` in place of the S3 attributes that it has, apart from its [`OBJECT_XATTR`].
+/// Gives an inode `xattrs` in place of the S3 attributes that it has, apart from its
+/// [`OBJECT_XATTR`].
 pub(crate) async fn replace_xattrs(client: &Client, ino: InodeId, xattrs: &Xattrs) -> Result<()> {
     for name in client.listxattr(ino).await? {
         let is_stale = name.starts_with(object::XATTR_PREFIX.as_bytes())

@@ -1,9 +1,11 @@
-//! Directories, as S3 shows them.
+//! Directories as S3 shows them: searching them for objects, hiding them, and removing them once
+//! they are empty.
 //!
 //! What S3 shows of a directory depends on its [`DirectoryMark`].
 //!
-//! No directory is removed if a later PUT would create it with other permissions, because that could expose
-//! what was meant to be private.
+//! The gateway does not remove a directory that a later PUT would create again with other
+//! permissions. If an administrator has made `dir` private and the gateway removed it when it
+//! became empty, the next PUT of `dir/x` would recreate it readable for everybody.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -27,18 +29,21 @@ use super::{
 };
 use crate::error::{Result, ignore};
 
-/// Applies to files and directories, unless their parent has a default ACL.
+/// The umask for new files and directories. It does not apply if their parent has a default ACL.
 pub(crate) const UMASK: u32 = 0o022;
 const SET_GROUP_ID: u32 = 0o2000;
-/// Maximum number of directories that wait for their removal, per access key. Further ones stay.
+/// Maximum number of emptied directories per access key that wait for their removal. Further
+/// directories are not removed.
 const EMPTIED_MAX: usize = 1 << 14;
-/// Maximum number of directories without objects that give way to a PUT of their name.
+/// Maximum number of entries in a tree of hidden directories that a PUT removes in order to take
+/// the tree's name.
 const REPLACED_MAX: u32 = 256;
-/// The [cost](listing_cost) after which a search for objects ends, so that a tree of hidden directories cannot
-/// keep a request busy for as long as its creator likes.
+/// The [cost](listing_cost) at which a search for objects gives up. Without a limit, whoever
+/// creates a large tree of hidden directories could keep a request busy for an arbitrary time.
 pub(crate) const SEARCH_COST_MAX: usize = 1 << 18;
 
-/// Returns whether an entry of a listing is an object, or is a directory that has one in any case.
+/// Returns whether a listed entry proves that an object exists: the entry is a regular file, or a
+/// directory that S3 shows even when it is empty.
 pub(crate) fn implies_object(entry: &ListedFile) -> bool {
     match entry.attr.kind {
         FileKind::File => true,
@@ -47,13 +52,15 @@ pub(crate) fn implies_object(entry: &ListedFile) -> bool {
     }
 }
 
-/// Returns the work of the leader for one page of a listing, in entries. A request costs about as much as 32.
+/// Estimates the leader's work for one page of a listing, as a number of entries. The request
+/// itself costs about as much as 32 entries.
 pub(crate) fn listing_cost(entries: &[ListedFile]) -> usize {
     entries.len().max(32)
 }
 
-/// Returns whether there is an object below the directory `path`, which has slashes at both ends. With `after`,
-/// only greater paths count. A directory that is too large to search counts as having one.
+/// Returns whether there is an object below the directory `path`, which has slashes at both ends.
+/// Only paths that sort after `after` count. If the search reaches [`SEARCH_COST_MAX`], the
+/// directory is assumed to have an object.
 pub(crate) async fn has_objects(client: &Client, path: &[u8], after: &[u8]) -> Result<bool> {
     Ok(search(client, path, after).await?.0)
 }
@@ -62,7 +69,8 @@ pub(crate) async fn has_objects(client: &Client, path: &[u8], after: &[u8]) -> R
 pub(crate) async fn search(client: &Client, path: &[u8], after: &[u8]) -> Result<(bool, usize)> {
     let mut after = after.to_vec();
     let mut cost = 0;
-    // Usually the first entry decides, or the first below a few directories.
+    // Start with a small page, because the first object is usually the first entry or lies below a
+    // few directories.
     let mut limit = 8;
     while cost < SEARCH_COST_MAX {
         let query = ListQuery {
@@ -88,7 +96,8 @@ pub(crate) async fn search(client: &Client, path: &[u8], after: &[u8]) -> Result
     Ok((true, cost))
 }
 
-/// Marks a directory as implied. The mark records its permissions, and it stays once they have changed.
+/// Marks a directory as implied. The mark records the directory's mode, owner and ACLs. If any of
+/// these changes later, the mark no longer matches, and the gateway does not remove the directory.
 pub(crate) async fn mark_implied(
     client: &Client,
     dir: &Attr,
@@ -122,7 +131,8 @@ pub(crate) struct KeyDirectory<'a> {
 }
 
 impl<'a> KeyDirectory<'a> {
-    /// Returns `None` unless `names` lead to a directory, and that is not a bucket.
+    /// Looks up the path with the components `names`. Returns `None` if the path is not a
+    /// directory, or is the bucket itself.
     pub(crate) async fn find(client: &'a Client, names: &[&'a [u8]]) -> Result<Option<Self>> {
         let mut lookup = path::look_up(client, names, Some(OBJECT_XATTR.as_bytes())).await?;
         let is_complete = lookup.attrs.len() == names.len();
@@ -145,7 +155,8 @@ impl<'a> KeyDirectory<'a> {
 
     /// Hides an unmarked directory from S3 for as long as it has no objects.
     pub(crate) async fn hide(&self) -> Result<()> {
-        // A concurrent PUT may have made it a marker.
+        // A concurrent PUT of `dir/` may have marked the directory as an object. That mark must
+        // stay.
         let hidden = self.set_mark(KEPT, XattrMode::Create).await;
         ignore(hidden, ErrorCode::AlreadyExists)
     }
@@ -156,7 +167,9 @@ impl<'a> KeyDirectory<'a> {
             .await
     }
 
-    /// Returns whether a PUT would create the directory again just as it is.
+    /// Returns whether removing the directory loses nothing: a later PUT would create it with the
+    /// same permissions, it is not the root of a subvolume, and it has no user attributes other
+    /// than those of S3.
     async fn is_reproducible(&self) -> Result<bool> {
         let Self {
             client,
@@ -165,7 +178,8 @@ impl<'a> KeyDirectory<'a> {
             ..
         } = self;
         let has_initial_permissions = if self.mark() == DirectoryMark::Implied {
-            // Release 0.2.0 gave this mark to any directory whose key was deleted.
+            // Release 0.2.0 gave this mark to any directory whose key was deleted, including
+            // private ones. So the mode must also be one that a PUT could have produced.
             let may_be_from_put = attr.mode & 0o005 == 0o005 || parent.xattrs.has_default_acl;
             may_be_from_put && self.object_xattr == Some(implied_mark(client, attr).await?)
         } else {
@@ -187,13 +201,15 @@ impl<'a> KeyDirectory<'a> {
         Ok(!client.listxattr(attr.ino).await?.iter().any(is_foreign))
     }
 
-    /// A removal that fails would cost a log entry.
+    /// Returns whether the directory has no entries. Callers ask before they try rmdir, because
+    /// even a failed rmdir costs an entry in the Raft log.
     async fn is_empty(&self) -> Result<bool> {
         let first = self.client.readdir(self.attr.ino, b"", 1, false).await?;
         Ok(first.entries.is_empty())
     }
 
-    /// Removes the directory like rmdir(2), if it is empty and reproducible. Returns whether it is gone.
+    /// Removes the directory like rmdir(2), if it is empty and reproducible. Returns whether it is
+    /// gone.
     async fn try_remove(&self) -> Result<bool> {
         if !self.is_empty().await? || !self.is_reproducible().await? {
             return Ok(false);
@@ -204,9 +220,10 @@ impl<'a> KeyDirectory<'a> {
         }
     }
 
-    /// Deletes the key of the directory. The keys below it remain.
+    /// Deletes the object `dir/`. The objects below the directory remain.
     pub(crate) async fn delete_key(&self) -> Result<()> {
-        // Hadoop deletes the keys of all ancestors after each write, so this says nothing about an implied one.
+        // After each write, Hadoop deletes the keys of all ancestors of the file. Such a request
+        // does not mean that an implied directory is unwanted, so the directory is left as it is.
         if self.mark() == DirectoryMark::Implied || self.try_remove().await? {
             return Ok(());
         }
@@ -221,8 +238,8 @@ impl<'a> KeyDirectory<'a> {
         Ok(())
     }
 
-    /// Removes an implied directory that is empty. Returns whether it is gone. Fails with `PreconditionFailed`
-    /// if a mount uses it.
+    /// Removes an implied directory that is empty. Returns whether it is gone. Fails with
+    /// `PreconditionFailed` if a mount uses it.
     pub(crate) async fn remove_if_implied(&self) -> Result<bool> {
         if self.mark() != DirectoryMark::Implied
             || !self.is_empty().await?
@@ -244,7 +261,8 @@ pub(crate) async fn is_hidden(client: &Client, names: &[&[u8]]) -> Result<bool> 
         && !has_objects(client, &path::of_directory(names), b"").await?)
 }
 
-/// Removes a tree that [`is_hidden`], so that an object can take its name. Returns whether it is gone.
+/// Removes a tree that [`is_hidden`], so that an object can take its name. Returns whether it is
+/// gone.
 pub(crate) async fn remove_hidden(client: &Client, names: &[&[u8]]) -> Result<bool> {
     let top = path::of_directory(names);
     let query = ListQuery {
@@ -271,15 +289,16 @@ pub(crate) async fn remove_hidden(client: &Client, names: &[&[u8]]) -> Result<bo
     Ok(true)
 }
 
-/// The implied directories that have lost their last object, with the time, by the key that has deleted it.
+/// The implied directories that have lost their last object and wait for their removal. They are
+/// grouped by the access key that deleted the object, and each has the time of that deletion.
 ///
-/// Removing one at once would break a bind mount of it, or a process that works in it, although the next object
-/// may be only moments away.
+/// Removing such a directory at once would break a bind mount of it, or a process whose working
+/// directory it is, although the next object may arrive a moment later.
 #[derive(Default)]
 pub(crate) struct EmptiedDirectories(Mutex<HashMap<AccessKeyId, BTreeMap<Vec<u8>, Instant>>>);
 
 impl EmptiedDirectories {
-    /// `path` has slashes at both ends.
+    /// Schedules the removal of the directory `path`, which has slashes at both ends.
     pub(crate) fn insert(&self, key: AccessKeyId, path: Vec<u8>) {
         let mut all = self.0.lock();
         let paths = all.entry(key).or_default();
@@ -303,7 +322,8 @@ impl EmptiedDirectories {
     pub(crate) async fn remove_due(&self, key: AccessKeyId, client: &Client, delay: Duration) {
         let mut due = self.0.lock().get(&key).cloned().unwrap_or_default();
         due.retain(|_, since| since.elapsed() >= delay);
-        // A directory sorts before those in it, and must be removed after them.
+        // A directory sorts before its subdirectories and must be removed after them, so start at
+        // the end.
         while let Some((path, since)) = due.pop_last() {
             let names = path::names_of(&path);
             let removed = async {
@@ -313,7 +333,8 @@ impl EmptiedDirectories {
                 }
             };
             match removed.await {
-                // The parent may have been given up while this directory was in use.
+                // Try the parent too. An earlier round may have dropped the parent from the
+                // schedule because this directory was still in it.
                 Ok(true) => _ = due.insert(path::of_directory(&names[..names.len() - 1]), since),
                 Ok(false) => {}
                 Err(error) => {

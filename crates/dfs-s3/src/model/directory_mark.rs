@@ -1,7 +1,8 @@
 //! The mark that decides whether a directory is an S3 object.
 //!
-//! S3 has only keys, so a directory matters in two ways: as the object `dir/`, and as the common prefix of the
-//! objects in it. Its *mark*, the value of its `user.s3.object` attribute, decides whether it is an object:
+//! S3 has only keys, so a directory matters in two ways: as the object `dir/`, and as the common
+//! prefix of the objects in it. Its *mark*, the value of its `user.s3.object` attribute, decides
+//! whether it is an object:
 //!
 //! | mark | origin | it is the object `dir/` | when it has no objects, it |
 //! |---|---|---|---|
@@ -11,7 +12,7 @@
 //! | `implicit kept` | a DELETE of its last object, or of `dir/` | never | stays, but S3 does not show it |
 
 pub(crate) const MARKER: &[u8] = b"marker";
-/// The start of the mark of a directory that is not an object.
+/// The prefix of the marks of directories that are not objects.
 pub(crate) const IMPLICIT: &str = "implicit";
 pub(crate) const KEPT: &[u8] = b"implicit kept";
 

@@ -1,12 +1,18 @@
-//! A file or directory as an object, and the extended attributes that hold what only S3 has.
+//! Presents a file or directory as an S3 object. What S3 needs beyond the inode is stored in
+//! extended attributes whose names start with `user.s3.`.
 //!
-//! Mounts change files without updating these attributes, and copy the attributes to other files. The
-//! entity tag therefore names the inode and the data version for which it was computed, and the
-//! checksums and the part sizes count only together with it. User metadata describes the content too: clients
-//! keep times and hashes there. The commit of a write removes it, and it counts on another file only if that is
-//! a faithful copy, such as a mirror's.
+//! A mount can change a file without updating these attributes, and can copy them to another file.
+//! The stored entity tag therefore includes the inode number and the data version for which it was
+//! computed. If either differs from the file's, the gateway ignores the stored tag, the checksums
+//! and the part sizes.
 //!
-//! A user of a mount can set any attribute to any value, so all of them are checked when they are read.
+//! User metadata also describes the content, because clients keep times and hashes in it. The
+//! commit of a write through a mount therefore removes the user metadata. Metadata that was copied
+//! to another file is used only if that file is a faithful copy of the original, such as a mirror
+//! makes; see [`is_faithful_copy`].
+//!
+//! A user of a mount can set any attribute to any value, so all of them are checked when they are
+//! read.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +34,8 @@ use super::{
 };
 use crate::error::{GatewayError, Result, reject};
 
-/// The start of the names of all attributes. A content header is stored under its name after this.
+/// The prefix of the names of all S3 attributes. A content header such as `Content-Type` is stored
+/// under this prefix followed by the header's name in lower case.
 pub(crate) const XATTR_PREFIX: &str = dfs_types::subvolume::S3_XATTR_PREFIX;
 /// On a file: `INODE.VERSION ETAG`. On a directory: its [`DirectoryMark`].
 pub(crate) const OBJECT_XATTR: &str = "user.s3.object";
@@ -40,11 +47,11 @@ pub(crate) const TAGS_XATTR: &str = "user.s3.tags";
 pub(crate) const PARTS_XATTR: &str = "user.s3.parts";
 /// See [`ObjectChecksum::encode_parts`].
 pub(crate) const PART_CHECKSUMS_XATTR: &str = "user.s3.part-checksums";
-/// The multipart upload that has created the object.
+/// The id of the multipart upload that has created the object.
 pub(crate) const UPLOAD_ID_XATTR: &str = "user.s3.completes";
 /// `SIZE MTIME BTIME` of the file that the user metadata describes, with the times in nanoseconds.
 pub(crate) const STAMP_XATTR: &str = "user.s3.stamp";
-/// The start of the names of user metadata.
+/// The prefix of the attributes that hold user metadata (`x-amz-meta-*`).
 const METADATA_PREFIX: &str = "user.s3.meta.";
 
 const CONTENT_HEADERS: [&str; 6] = [
@@ -59,7 +66,7 @@ const CONTENT_HEADERS: [&str; 6] = [
 const METADATA_BYTES_MAX: usize = 2048;
 /// Maximum length of a content header in bytes.
 const CONTENT_HEADER_BYTES_MAX: usize = 4096;
-/// Maximum length of an entity tag: an MD5, and the number of parts.
+/// Maximum length of an entity tag: an MD5 in hexadecimal, a dash, and the number of parts.
 const ETAG_BYTES_MAX: usize = 32 + "-10000".len();
 /// The MD5 of no bytes.
 const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
@@ -78,7 +85,7 @@ pub(crate) fn describe(headers: &HeaderMap, metadata: Option<&Metadata>) -> Resu
         };
         let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         if name == "content-encoding" {
-            // This encoding only describes the request.
+            // `aws-chunked` describes how the request was sent, and not the stored content.
             let encodings = value
                 .split(',')
                 .filter(|encoding| encoding.trim() != "aws-chunked");
@@ -114,9 +121,12 @@ pub(crate) fn stamp_of(attr: &Attr) -> Vec<u8> {
     format!("{} {mtime} {btime}", attr.size).into()
 }
 
-/// Returns whether the file with `attr` is a faithful copy of the one with `stamp`. `cp -a` keeps the
-/// modification time. A mirror or a backup keeps the birth time, even if the original was touched since. An
-/// editor that saves to a new file copies the attributes, but neither time.
+/// Returns whether the file with `attr` is a faithful copy of the file that `stamp` was made for:
+/// it has the same size, and the same modification time or birth time.
+///
+/// `cp -a` keeps the modification time. A mirror or a backup keeps the birth time, even if the
+/// original was touched after it got the stamp. An editor that saves to a new file copies the
+/// extended attributes, but keeps neither time.
 fn is_faithful_copy(attr: &Attr, stamp: &[u8]) -> bool {
     let own = stamp_of(attr);
     let [own, stamp] = [&own[..], stamp].map(|text| text.splitn(3, |byte| *byte == b' '));
@@ -124,7 +134,8 @@ fn is_faithful_copy(attr: &Attr, stamp: &[u8]) -> bool {
     matches!(is_equal[..], [true, true, _] | [true, _, true])
 }
 
-/// A file has another number in each snapshot.
+/// Returns the inode number of the file in the live tree. A file has a different number in each
+/// snapshot.
 fn original_of(ino: InodeId) -> InodeId {
     ino.snapshot_parts().map_or(ino, |(_, original)| original)
 }
@@ -139,7 +150,7 @@ enum EtagBinding<'a> {
     /// The file has no such attribute, or a malformed one.
     Absent,
     Current(&'a str),
-    /// The file has been written since.
+    /// The file has been written since the tag was computed.
     Outdated,
     /// The attribute was copied from another file.
     Foreign,
@@ -170,7 +181,9 @@ pub(crate) fn etag_of(attr: &Attr, object_xattr: Option<&[u8]>) -> ETag {
     ETag::Strong(match EtagBinding::of(attr, object_xattr) {
         _ if attr.kind == FileKind::Directory => EMPTY_ETAG.to_owned(),
         EtagBinding::Current(etag) => etag.to_owned(),
-        // Clients take a tag without a dash for the MD5 of the content, and compare the two.
+        // There is no valid stored tag, so derive one from the inode and its version. The suffix
+        // makes it look like the tag of a multipart upload. Clients take a tag without a dash for
+        // the MD5 of the content, and would report corruption.
         _ => format!(
             "{:016x}{:016x}-1",
             original_of(attr.ino).0,
@@ -188,7 +201,8 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
     }
 }
 
-/// Returns whether one of `directories` keeps other users from what is below it.
+/// Returns whether one of `directories` denies search permission to other users, which makes
+/// everything below it private.
 pub(crate) fn encloses(directories: &[Attr]) -> bool {
     directories.iter().any(|dir| dir.mode & 0o001 == 0)
 }
@@ -212,7 +226,8 @@ pub(crate) fn timestamp_of_seconds(seconds: i64) -> Timestamp {
     (SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).into()
 }
 
-/// Encodes sizes as runs of a size and a count. Even 10,000 different ones fit into an attribute.
+/// Encodes the sizes of the parts with run-length encoding, as pairs of a size and a count. Even
+/// 10,000 different sizes fit into one extended attribute.
 pub(crate) fn encode_part_sizes(sizes: &[u64]) -> Vec<u8> {
     let runs = sizes
         .chunk_by(PartialEq::eq)
@@ -268,7 +283,8 @@ impl StoredObject {
                 object.drop_outdated();
                 true
             }
-            // s3fs removes a directory only if it finds its key, even if that had other objects.
+            // An unmarked directory is an object here even if it contains other objects, because
+            // s3fs removes a directory only if it finds the key `dir/`.
             (FileKind::Directory, true) => {
                 !DirectoryMark::of(object.xattr(OBJECT_XATTR)).is_implicit()
             }
@@ -288,17 +304,19 @@ impl StoredObject {
         &self.attr
     }
 
-    /// Adopts later attributes of the same file.
+    /// Replaces the inode attributes with newer ones of the same file.
     pub(crate) fn update(&mut self, attr: Attr) {
         self.attr = attr;
         self.drop_outdated();
     }
 
-    /// Forgets the attributes that describe another content than the file has.
+    /// Drops the extended attributes that were stored for other content than the file has now. The
+    /// file itself is not changed.
     fn drop_outdated(&mut self) {
         let is_described = match EtagBinding::of(&self.attr, self.xattr(OBJECT_XATTR)) {
             EtagBinding::Current(_) => return,
-            // A user of a mount has set the metadata.
+            // The gateway has not written this file, so any metadata was set on purpose through a
+            // mount.
             EtagBinding::Absent => true,
             EtagBinding::Outdated => false,
             // Release 0.2.0 wrote no stamp.

@@ -1,4 +1,4 @@
-//! The paths of buckets and keys. A path is looked up name by name, and no symbolic link is followed.
+//! Maps buckets and keys to paths, and looks these paths up. A lookup follows no symbolic link.
 
 use dfs_client::{Attr, Client, FileKind, PathLookup};
 use dfs_types::{InodeId, name};
@@ -10,7 +10,8 @@ use s3s::{
 
 use crate::error::{GatewayError, Result, not_implemented, reject};
 
-/// The start of the names of the directories with multipart uploads. No key may lead into one.
+/// The name prefix of the directories that hold multipart uploads. No key may have a component with
+/// this prefix.
 pub(crate) const UPLOADS_PREFIX: &str = dfs_types::subvolume::S3_UPLOADS_PREFIX;
 
 /// A bucket and a key that a file system can hold.
@@ -84,13 +85,15 @@ pub(crate) fn names_of(path: &[u8]) -> Vec<&[u8]> {
     names.filter(|name| !name.is_empty()).collect()
 }
 
-/// Returns the key for an absolute path in a bucket, or `None` if no key leads there.
+/// Returns the key for an absolute path in a bucket, or `None` if the path cannot be expressed as a
+/// valid key.
 pub(crate) fn key_of(path: &[u8]) -> Option<&str> {
     let (_, key) = str::from_utf8(path).ok()?.get(1..)?.split_once('/')?;
     (check_key(key) && fits_xml(key) && !key.split('/').any(is_reserved)).then_some(key)
 }
 
-/// Returns whether XML can hold `key`. One that it cannot hold would make listings fail.
+/// Returns whether XML can represent all characters of `key`. A listing that contained any other
+/// key would be malformed.
 pub(crate) fn fits_xml(key: &str) -> bool {
     key.chars()
         .all(|c| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..))
@@ -101,7 +104,8 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     name.starts_with(UPLOADS_PREFIX)
 }
 
-/// Accepts only the version that every object of a bucket without versioning has.
+/// Refuses any version id but `null`, which is the id of every object in a bucket without
+/// versioning.
 pub(crate) fn check_unversioned(version_id: Option<&str>) -> Result<()> {
     match version_id {
         None | Some("null") => Ok(()),
@@ -109,7 +113,9 @@ pub(crate) fn check_unversioned(version_id: Option<&str>) -> Result<()> {
     }
 }
 
-/// Looks up `names`, the first of which is a bucket. The result has at least that.
+/// Looks up the path with the components `names`, of which the first is a bucket. The result has
+/// the attributes of the components that exist, and always those of the bucket: a missing bucket is
+/// the error `NoSuchBucket`.
 pub(crate) async fn look_up(
     client: &Client,
     names: &[&[u8]],
@@ -130,8 +136,8 @@ pub(crate) async fn look_up_bucket(client: &Client, bucket: &str) -> Result<Attr
     Ok(lookup.attrs.remove(0))
 }
 
-/// Returns the first `limit` buckets after `after` that start with `prefix` and that the access key can
-/// reach, sorted by name.
+/// Returns the first `limit` buckets after `after` that start with `prefix` and that the access key
+/// can reach, sorted by name.
 pub(crate) async fn find_buckets(
     client: &Client,
     prefix: &str,

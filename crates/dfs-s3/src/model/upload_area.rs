@@ -1,4 +1,5 @@
-//! The directories that hold multipart uploads, so that any gateway can continue one.
+//! The directories that hold multipart uploads. All state of an upload is in the cluster, so any
+//! gateway can continue an upload that another has begun.
 //!
 //! ```text
 //! ROOT/.s3-uploads.UID/               mode 0700; exists while it has uploads
@@ -6,20 +7,26 @@
 //! ROOT/.s3-uploads.UID/ID/00001       a part
 //! ```
 //!
-//! ROOT is the bucket or, if that is deeper, the subtree of the access key. Parts thus count against
-//! the quota. UID is the user of the key, or 0.
+//! The directory `.s3-uploads.UID` is called an *area*. ROOT is the bucket or, if the access key is
+//! restricted to a subtree of the bucket, that subtree. Parts therefore count against the quota of
+//! ROOT. UID is the user of the access key, or 0 if it has none.
 //!
-//! Parts get the replicas, the quota and the trash retention of their subvolume, and the object keeps their
-//! chunks. If the key leads into another subvolume, the upload is therefore in a *nested* area there, and its
-//! id ends with the depth of that area's root. It also has an entry without parts in the area of ROOT, by which
-//! it is listed and expired. That entry is created first and removed last.
+//! Parts get the replication factor, the quota and the trash retention of the subvolume that they
+//! are in, and the completed object reuses their chunks. If the object's key leads into another
+//! subvolume than that of ROOT, the parts are therefore stored in a *nested* area inside that
+//! subvolume. The upload's id then ends with the path depth of the directory that contains the
+//! nested area. Such an upload also has a directory without parts in the area of ROOT, through
+//! which it is listed and expired. That directory is created first and removed last.
 //!
-//! Anybody who may write to ROOT can take the name of an area, and the sticky bit may keep its user from taking it
-//! back. The upload then gets a *detached* id, and the directory `ROOT/.s3-uploads.UID.ID`, which nobody can guess.
+//! Anybody who may write to ROOT can create an entry with the name of another user's area, and the
+//! sticky bit may keep that user from removing the entry. The upload is then *detached*: its id has
+//! a mark, and its directory is `ROOT/.s3-uploads.UID.ID`, a name that nobody can guess in advance.
 //!
-//! The same people can rename a directory in ROOT that they may not empty, and give it the name of an upload. The
-//! gateway cleans up with the keys of all users, so it must not trust that name. It unlinks files only in a directory
-//! that no other user can write to, and that has the [`RECORD_FILE`] or the [`DIRECTORY_XATTR`]. It never recurses.
+//! Anybody who may write to ROOT can also rename a victim's directory there, without being allowed
+//! to empty it, and give it the name of an upload. The gateway expires uploads with the access key
+//! of each user, so if it trusted the name, it would delete the victim's files. It therefore
+//! unlinks files only in a directory that no other user can write to, and that has the
+//! [`RECORD_FILE`] or the [`DIRECTORY_XATTR`]. It never descends into subdirectories.
 
 use std::{collections::BTreeMap, future::ready, pin::pin, time::Duration};
 
@@ -41,33 +48,38 @@ use super::{
 };
 use crate::error::{GatewayError, Result, contended, ignore, reject};
 
-/// An upload is in progress while its directory has this file. Both a completion and an abort unlink
-/// it, so only one of them succeeds.
+/// An upload is in progress while its directory has this file. Both a completion and an abort
+/// unlink it, so only one of them succeeds.
 const RECORD_FILE: &[u8] = b"upload";
 /// The attribute of the [`RECORD_FILE`] that holds the [`UploadRecord`].
 const RECORD_XATTR: &[u8] = b"user.s3.upload";
-/// An empty attribute on the directory of an upload, which identifies the directory once the [`RECORD_FILE`] is gone.
-/// Releases up to 0.3.0 did not set it.
+/// An empty attribute on the directory of an upload, which identifies the directory once the
+/// [`RECORD_FILE`] is gone. Releases up to 0.3.0 did not set it.
 const DIRECTORY_XATTR: &[u8] = b"user.s3.multipart-directory";
-/// The entry of [`UploadRecord::xattrs`] that holds the [`ChecksumPlan`]. The object does not get it.
+/// The entry of [`UploadRecord::xattrs`] that holds the [`ChecksumPlan`]. The object does not get
+/// it.
 pub(crate) const PLAN_XATTR: &str = "user.s3.checksum-plan";
-/// On the directory of an upload, followed by an octal mode: a part is the copy of a private file.
+/// The prefix of empty attributes on the directory of an upload, followed by an octal mode. Such an
+/// attribute records that a part was copied from a private file, and limits the mode of the
+/// completed object.
 const MODE_XATTR_PREFIX: &str = "user.s3.mode.";
-/// Number of hexadecimal digits of an upload id, and of the depth that follows in that of a nested upload.
+/// Number of hexadecimal digits of an upload id. The id of a nested upload has [`DEPTH_DIGITS`]
+/// more, which give the depth of its area.
 const ID_DIGITS: usize = 48;
 const DEPTH_DIGITS: usize = 4;
-/// Takes the place of the last random digit in a detached id.
+/// Replaces the last random digit in the id of a detached upload.
 const DETACHED_MARK: char = 'x';
-/// Maximum attempts to create an upload while others remove the empty area, and to remove one while parts arrive.
+/// Maximum attempts to create an upload while other requests keep removing the empty area, and to
+/// remove an upload while parts keep arriving.
 const ATTEMPTS_MAX: usize = 32;
 /// Maximum number of parts that are removed, or of uploads that are looked up, at a time.
 const REQUESTS_IN_FLIGHT_MAX: usize = 32;
 
-/// What `CreateMultipartUpload` has specified.
+/// The parameters of `CreateMultipartUpload`, which are stored until the upload ends.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct UploadRecord {
     pub(crate) key: String,
-    /// For the completed object.
+    /// The extended attributes for the completed object.
     pub(crate) xattrs: Xattrs,
 }
 
@@ -93,7 +105,8 @@ impl MultipartUpload {
 
     /// Keeps the object from getting more permissions than `mode`.
     pub(crate) async fn limit_mode(&self, client: &Client, mode: u32) -> Result<()> {
-        // One name for each mode, because parts arrive concurrently.
+        // Each mode has an attribute of its own. Parts arrive concurrently, so updates of a single
+        // attribute could overwrite each other.
         let name = format!("{MODE_XATTR_PREFIX}{mode:o}");
         client
             .setxattr(self.directory.ino, name.as_bytes(), b"", XattrMode::Any)
@@ -101,7 +114,7 @@ impl MultipartUpload {
         Ok(())
     }
 
-    /// Returns the mode for the object.
+    /// Returns the mode for the completed object, within all limits from [`Self::limit_mode`].
     pub(crate) async fn mode(&self, client: &Client) -> Result<u32> {
         let names = client.listxattr(self.directory.ino).await?;
         let limits = names.iter().filter_map(|name| {
@@ -138,11 +151,12 @@ impl UploadPlacement {
     }
 }
 
-/// The uploads of one access key in one bucket. Keys with the same root and user share it.
+/// The uploads of one access key in one bucket. Access keys with the same ROOT and the same user
+/// share an area.
 #[derive(Clone)]
 pub(crate) struct UploadArea<'a> {
     client: &'a Client,
-    /// The components of its path.
+    /// The components of the area's path, starting with the bucket.
     names: Vec<String>,
     owner: (u32, u32),
 }
@@ -189,7 +203,8 @@ impl<'a> UploadArea<'a> {
         self.names.iter().map(String::as_bytes).collect()
     }
 
-    /// Returns the path that the id of an upload completes to that of its directory.
+    /// Returns the text to which an upload's id is appended to form the path of the upload's
+    /// directory.
     fn prefix(&self, placement: UploadPlacement) -> String {
         let separator = match placement {
             UploadPlacement::InArea => '/',
@@ -202,8 +217,9 @@ impl<'a> UploadArea<'a> {
         self.prefix(UploadPlacement::of(id)) + id
     }
 
-    /// Returns the directory of the area or of a detached upload among the inodes on its path, if it has the right
-    /// owner. Anybody who may write to ROOT can put something else there, and could then read and exchange the parts.
+    /// Picks the directory of the area, or of a detached upload, from `attrs`, the inodes on its
+    /// path. Returns `None` unless it is a directory of the area's user. Anybody who may write to
+    /// ROOT can create a directory with that name, and could then read and replace the parts.
     fn directory<'b>(&self, attrs: &'b [Attr]) -> Option<&'b Attr> {
         let dir = attrs.get(self.names.len() - 1);
         dir.filter(|dir| dir.kind == FileKind::Directory && dir.uid == self.owner.0)
@@ -213,8 +229,8 @@ impl<'a> UploadArea<'a> {
         Dfs::from(self.client.clone()).with_symlink_policy(SymlinkPolicy::NoFollow)
     }
 
-    /// Creates an upload, and returns its id. Ids sort by the time of their creation. `directories` are those on
-    /// `path` that exist, starting with the bucket.
+    /// Creates an upload, and returns its id. Ids sort by the time of their creation. `directories`
+    /// are the existing directories on `path`, starting with the bucket.
     pub(crate) async fn begin(
         &self,
         path: ObjectPath<'_>,
@@ -231,7 +247,8 @@ impl<'a> UploadArea<'a> {
         begun.ok_or_else(|| contended(&self.prefix(UploadPlacement::InArea)))
     }
 
-    /// Returns `None` if an area that the upload needs cannot be used.
+    /// Creates the upload `id`, nested if necessary, and returns its final id. Returns `None` if an
+    /// area that the upload needs cannot be used.
     async fn begin_as(
         &self,
         path: ObjectPath<'_>,
@@ -248,7 +265,8 @@ impl<'a> UploadArea<'a> {
             return Ok(self.create(&id, record).await?.then_some(id));
         }
         match self.begin_nested(path, &id, top_depth, record).await {
-            // The user of a key may only be allowed to write where the object goes.
+            // The key's user may not write to the root of the subvolume. Try the deepest existing
+            // directory of the object's path.
             Err(error)
                 if error.is(ErrorCode::PermissionDenied) && top_depth < directories.len() =>
             {
@@ -321,7 +339,8 @@ impl<'a> UploadArea<'a> {
             return mkdir(root, &format!("{area_name}.{id}")).await.map(Some);
         }
         let area = match self.directory(&attrs) {
-            // Another user may have given this name to any directory of the owner.
+            // Check the mode too, because another user may have renamed any directory of the owner
+            // to this name.
             Some(area) if area.mode & 0o722 == 0o700 => area.clone(),
             None if attrs.len() < names.len() => mkdir(root, area_name).await?,
             Some(_) | None => return Ok(None),
@@ -366,7 +385,8 @@ impl<'a> UploadArea<'a> {
         if self.directory(&lookup.attrs).is_none() {
             return Ok(None);
         }
-        // The owner of a file can set its attributes, even in a directory that is private to another user.
+        // Trust the record only if the area's user owns its file. The owner of a file can set its
+        // attributes even if the file is in a directory that is private to another user.
         let record_file = lookup.attrs.get(names.len() - 1);
         let is_owned = record_file.is_some_and(|file| file.uid == self.owner.0);
         let record = lookup
@@ -415,7 +435,8 @@ impl<'a> UploadArea<'a> {
         Ok(parts)
     }
 
-    /// Gives `parts` their checksums, unless they have been uploaded again meanwhile.
+    /// Fills in the checksums of `parts`. A part that has been uploaded again or modified since it
+    /// was listed gets none.
     pub(crate) async fn add_checksums(
         &self,
         id: &str,
@@ -492,8 +513,9 @@ impl<'a> UploadArea<'a> {
         }
     }
 
-    /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one. `ended` is the
-    /// directory whose [`RECORD_FILE`] the caller has just unlinked, if any. Returns whether all is gone.
+    /// Removes all that remains of the upload `id` for `path`, in this area and in a nested one.
+    /// `ended` is the directory whose [`RECORD_FILE`] the caller has just unlinked, if any. Returns
+    /// whether all is gone.
     pub(crate) async fn discard(
         &self,
         path: ObjectPath<'_>,
@@ -507,8 +529,9 @@ impl<'a> UploadArea<'a> {
         Ok(self.remove(id, ended).await? && is_gone)
     }
 
-    /// Removes the directory of an upload with its files, and the area if that was the last. Returns whether the
-    /// directory is gone. It stays if it has anything that the gateway has not put there.
+    /// Removes the directory of an upload with its files, and the area if that was the last.
+    /// Returns whether the directory is gone. It stays if it has anything that the gateway has not
+    /// put there.
     async fn remove(&self, id: &str, ended: Option<InodeId>) -> Result<bool> {
         let Some((directory, record)) = self.look_up(id).await? else {
             return Ok(true);
@@ -516,12 +539,14 @@ impl<'a> UploadArea<'a> {
         let has_had_record = record.is_some() || ended == Some(directory.ino);
         let is_upload =
             self.is_private(&directory) && (has_had_record || self.is_marked(&directory).await?);
-        // A gateway that dies before it has marked a new directory leaves it empty, so rmdir is tried in any case.
+        // If a gateway crashes between creating a directory and marking it, the directory is empty
+        // and unidentified. So rmdir is tried even if `is_upload` is false.
         let mut is_gone = false;
         for _ in 0..ATTEMPTS_MAX {
             if is_upload {
                 self.unlink_parts(id, directory.ino).await?;
-                // After the parts, because nothing else may identify the directory if this removal is interrupted.
+                // The record is unlinked after the parts. If this removal is interrupted, the
+                // record may be all that identifies the directory as an upload.
                 if record.is_some() {
                     let unlinked = self.client.unlink(directory.ino, RECORD_FILE).await;
                     ignore(unlinked, ErrorCode::NotFound)?;
@@ -545,14 +570,15 @@ impl<'a> UploadArea<'a> {
                 .remove_dir(self.prefix(UploadPlacement::InArea))
                 .await
         {
-            // Usually it has other uploads. If not, the next removal tries again.
+            // Usually the area still has other uploads. Otherwise the removal of the next upload
+            // tries again.
             tracing::trace!(%error, "the directory of the uploads remains");
         }
         Ok(is_gone)
     }
 
-    /// Returns whether only the user of this area can create files in `directory` and set its attributes. If there
-    /// is an ACL, the group bits of the mode are its mask.
+    /// Returns whether only the user of this area can create files in `directory` and set its
+    /// attributes. If there is an ACL, the group bits of the mode are its mask.
     fn is_private(&self, directory: &Attr) -> bool {
         directory.uid == self.owner.0 && directory.mode & 0o022 == 0
     }
@@ -566,8 +592,8 @@ impl<'a> UploadArea<'a> {
         }
     }
 
-    /// Unlinks the parts of the upload `id`. They are unlinked from the inode `directory`, because another directory
-    /// may have taken its path since it was checked.
+    /// Unlinks the parts of the upload `id`. They are unlinked from the inode `directory`, because
+    /// another directory may have taken its path since it was checked.
     async fn unlink_parts(&self, id: &str, directory: InodeId) -> Result<()> {
         let client = self.client;
         stream::iter(self.parts(id).await?.into_keys())
@@ -589,8 +615,8 @@ impl<'a> UploadArea<'a> {
         }
     }
 
-    /// Removes the uploads that have received no part in the `expiry` before `now_ns`, and directories
-    /// of that age which never became an upload.
+    /// Removes the uploads that have received no part in the `expiry` before `now_ns`, and
+    /// directories of that age which never became an upload.
     pub(crate) async fn remove_expired(&self, now_ns: i64, expiry: Duration) -> Result<()> {
         let cutoff_ns = now_ns.saturating_sub(expiry.as_nanos().try_into().unwrap_or(i64::MAX));
         let is_expired =
@@ -601,7 +627,8 @@ impl<'a> UploadArea<'a> {
                 continue;
             }
             let path = self.path_of(&id);
-            // A user of a mount can make one upload inaccessible, which must not keep the later ones.
+            // A user of a mount can make one upload inaccessible. That must not stop the removal of
+            // the remaining uploads.
             match self.remove_unless_active(&id, is_expired).await {
                 Ok(true) => tracing::info!(path, "removed an abandoned multipart upload"),
                 Ok(false) => {}
@@ -613,7 +640,8 @@ impl<'a> UploadArea<'a> {
         Ok(())
     }
 
-    /// Removes an upload unless its parts are in a nested directory that has not expired. Returns whether it did.
+    /// Removes an upload unless its parts are in a nested directory that has not expired. Returns
+    /// whether it did.
     async fn remove_unless_active(
         &self,
         id: &str,

@@ -1,4 +1,5 @@
-//! Buckets: the top-level directories whose names S3 allows.
+//! The operations on buckets. A bucket is a top-level directory whose name is a valid S3 bucket
+//! name.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +43,9 @@ pub(crate) async fn create_bucket(
     if create_bucket_configuration.is_some_and(|it| it.tags.is_some() || it.bucket.is_some()) {
         return Err(not_implemented("bucket tags and directory buckets"));
     }
-    // Looked up first, because tools create their bucket with keys that may only use it.
+    // Look the bucket up before trying to create it. Tools routinely create their bucket with a key
+    // that may use it but may not write to the root, and they expect `BucketAlreadyOwnedByYou` and
+    // not `AccessDenied`.
     let mut found = client
         .lookup_path(InodeId::ROOT, &[bucket.as_bytes()], None)
         .await?;
@@ -91,11 +94,11 @@ pub(crate) async fn get_bucket_location(
     request: S3Request<GetBucketLocationInput>,
 ) -> Result<S3Response<GetBucketLocationOutput>> {
     look_up_bucket(client, &request.input.bucket).await?;
-    // No constraint stands for `REGION`.
+    // In S3, an empty location constraint means us-east-1, which is `REGION`.
     Ok(S3Response::new(GetBucketLocationOutput::default()))
 }
 
-/// No status stands for a bucket that has never had versioning.
+/// Returns no status, which in S3 means that the bucket has never had versioning.
 pub(crate) async fn get_bucket_versioning(
     client: &Client,
     request: S3Request<GetBucketVersioningInput>,
@@ -131,8 +134,9 @@ pub(crate) async fn list_buckets(
     }))
 }
 
-/// A bucket without objects may have directories that S3 does not show. Each is
-/// removed with rmdir, so a concurrent write is never lost.
+/// Deletes a bucket that has no objects. Such a bucket may still contain directories that S3 does
+/// not show. Each of them is removed with rmdir, which fails on a directory that is not empty, so
+/// an object that is written concurrently is never lost.
 pub(crate) async fn delete_bucket(
     client: &Client,
     request: S3Request<DeleteBucketInput>,
@@ -178,10 +182,12 @@ pub(crate) async fn delete_bucket(
     Ok(S3Response::new(DeleteBucketOutput::default()))
 }
 
-/// Removes the directories of `bucket`, which `removals` lists by parent, name and inode, outermost first.
+/// Removes the directories of `bucket`, which `removals` lists by parent, name and inode, outermost
+/// first.
 ///
-/// Those with lifecycle rules, and their ancestors, go last and in one step. If they went one by one, a crash or
-/// a concurrent write would leave the bucket without some of its rules.
+/// The directories that have lifecycle rules, and their ancestors, are removed last and in one
+/// atomic step. If they were removed one by one, a crash or a concurrent write could stop the
+/// deletion halfway, and leave a bucket that has lost some of its rules.
 async fn remove_directories(
     client: &Client,
     bucket: &str,
@@ -192,7 +198,8 @@ async fn remove_directories(
     for (parent, name, ino) in removals.into_iter().rev() {
         if !parents_of_deferred.contains(&ino) {
             match client.rmdir(parent, &name).await {
-                // The directory of a rule is the root of a subvolume.
+                // The directory of a lifecycle rule is the root of a subvolume, which a plain rmdir
+                // refuses to remove.
                 Err(error) if error.code() == ErrorCode::NotPermitted => {}
                 Err(error) if error.code() == ErrorCode::NotEmpty => return Err(not_empty(&name)),
                 Err(error) if error.code() == ErrorCode::NotFound && parent == InodeId::ROOT => {
@@ -207,7 +214,7 @@ async fn remove_directories(
         parents_of_deferred.insert(parent);
         deferred.push((parent, name));
     }
-    // The last one is the bucket.
+    // The last deferred directory is the bucket.
     let Some(((parent, name), subdirectories)) = deferred.split_last() else {
         return Ok(());
     };

@@ -143,7 +143,7 @@ async fn delete_listed(
     delete(session, ObjectPath::new(bucket, &object.key)?, conditions).await
 }
 
-/// Without `conditions`, it succeeds if the object does not exist.
+/// Deletes one object. Without `conditions`, deleting an object that does not exist succeeds.
 async fn delete(
     session: &KeySession,
     path: ObjectPath<'_>,
@@ -187,7 +187,8 @@ async fn delete(
         failpoint::hit(Failpoint::S3ObjectDeleted);
     }
     if let Err(error) = hide_emptied(session, &names, depth).await {
-        // Usually the key may not change an ancestor, or another client has just removed it.
+        // Usually the access key may not change an ancestor directory, or another client has just
+        // removed that directory.
         tracing::debug!(%error, "cannot hide a directory that has no objects left");
     }
     Ok(())
@@ -216,16 +217,18 @@ async fn unlink_if(
     Err(contended("the object"))
 }
 
-/// Makes the directories on the way to the deleted key `names` disappear from S3 if they have no objects left.
-/// It starts with the one at `deepest`.
+/// Makes the ancestors of the deleted key `names` disappear from S3 if they have no objects left.
+/// Works upwards from the directory that consists of the first `deepest` components.
 ///
-/// Each of several concurrent deletions looks only after its own, so the last one finds the directory empty.
+/// Each deletion runs this check after its own unlink. Of several concurrent deletions in one
+/// directory, at least the last therefore finds the directory empty.
 async fn hide_emptied(session: &KeySession, names: &[&[u8]], deepest: usize) -> Result<()> {
     let client = session.client();
     let deleted = path::of_directory(names);
     for depth in (2..=deepest).rev() {
         let path = path::of_directory(&names[..depth]);
-        // Clients delete in order. A search from the start would pass all directories that they have emptied.
+        // Search after the deleted key first. Clients delete keys in order, so a search from the
+        // start would have to pass all the directories that they have already emptied.
         if directory::has_objects(client, &path, &deleted).await?
             || directory::has_objects(client, &path, b"").await?
         {
@@ -244,7 +247,7 @@ async fn hide_emptied(session: &KeySession, names: &[&[u8]], deepest: usize) -> 
     Ok(())
 }
 
-/// Another client may have removed the directory meanwhile.
+/// Treats `NotFound` as success, because another client may have removed the directory meanwhile.
 fn ignore_missing(result: Result<()>) -> Result<()> {
     match result {
         Err(error) if error.is(ErrorCode::NotFound) => Ok(()),

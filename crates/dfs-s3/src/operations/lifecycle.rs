@@ -1,9 +1,11 @@
-//! Lifecycle rules that expire a directory after some days.
+//! Bucket lifecycle rules. The only supported kind of rule expires the objects below a directory
+//! after a number of days.
 //!
-//! The leader turns the enabled rules into expiry policies, and only those say which files expire. The
-//! [`LIFECYCLE_XATTR`] of the bucket adds what policies lack, such as the IDs and the disabled rules. The two
-//! can disagree: an administrator may have changed a policy, or a mount may have renamed a directory. A GET
-//! therefore checks the attribute against the policies.
+//! The metadata leader turns the enabled rules into expiry policies of subvolumes, and these
+//! policies alone decide which files expire. The [`LIFECYCLE_XATTR`] of the bucket stores what
+//! policies lack, such as the IDs and the disabled rules. The attribute and the policies can
+//! disagree: an administrator may have changed a policy, or a mount may have renamed a directory. A
+//! GET of the configuration therefore checks the attribute against the policies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,11 +39,13 @@ use crate::{
 
 /// On a bucket: its [`ExpirationRule`]s, encoded with postcard.
 const LIFECYCLE_XATTR: &[u8] = b"user.s3.lifecycle";
-/// Maximum size of that attribute in bytes. Every request reads the inode of its bucket.
+/// Maximum size of [`LIFECYCLE_XATTR`] in bytes. It is small because every request reads the inode
+/// of its bucket.
 const LIFECYCLE_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of characters of an ID, as on Amazon S3.
 const ID_LENGTH_MAX: usize = 255;
-/// Stands for an expiry policy that no stored rule describes, such as an administrator's.
+/// The rule ID in `x-amz-expiration` for an expiry policy that no stored rule describes, such as a
+/// policy that an administrator has set.
 const UNDESCRIBED_RULE_ID: &str = "dfs-policy";
 const DAY_S: u32 = 24 * 60 * 60;
 const DAYS_MAX: u32 = u32::MAX / DAY_S;
@@ -60,7 +64,8 @@ struct ExpirationRule {
     status: RuleStatus,
 }
 
-/// Where the XML of a rule has its prefix. Tools compare a configuration with the one that they have sent.
+/// The XML element that holds a rule's prefix: `Filter`, or the rule itself. It is stored because
+/// tools compare the configuration that they read back with the one that they have sent.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum PrefixElement {
     Filter,
@@ -187,7 +192,8 @@ fn filter_by(prefix: Option<String>) -> LifecycleRuleFilter {
     }
 }
 
-/// Returns the seconds for each prefix. Of several rules, the shortest applies, as on Amazon S3.
+/// Returns the expiry time in seconds for each prefix that has an enabled rule. If a prefix has
+/// several rules, the shortest time applies, as on Amazon S3.
 fn policies_of(rules: &[ExpirationRule]) -> BTreeMap<String, u32> {
     let mut policies = BTreeMap::new();
     for rule in rules {
@@ -205,8 +211,9 @@ async fn look_up(client: &Client, bucket: &str) -> Result<(InodeId, Option<Vec<u
     Ok((lookup.attrs[0].ino, lookup.xattrs.remove(LIFECYCLE_XATTR)))
 }
 
-/// Returns the header `x-amz-expiration` for the object at `path`, which has the attributes `attr` and is in a
-/// directory whose files expire after `after_s`. The date is the earliest at which it can go.
+/// Returns the header `x-amz-expiration` for the object at `path`, which has the attributes `attr`
+/// and is in a directory whose files expire after `after_s` seconds. The date in the header is the
+/// earliest at which the object can be deleted. Returns `None` if the object does not expire.
 pub(crate) async fn expiration_header(
     client: &Client,
     path: ObjectPath<'_>,
@@ -215,8 +222,9 @@ pub(crate) async fn expiration_header(
 ) -> Option<String> {
     let after_s =
         after_s.filter(|_| attr.kind == FileKind::File && attr.ino.snapshot_parts().is_none())?;
-    // The name of the rule is not worth failing a request for, least of all a write that has succeeded. A key for
-    // a part of the bucket may not even read the rules.
+    // The rules are needed only for the rule's ID. An error here must not fail the request, which
+    // may be a write that has already been committed. An access key that is restricted to a part of
+    // the bucket may not even be allowed to read the rules.
     let stored = match look_up(client, path.bucket()).await {
         Ok((_, stored)) => stored,
         Err(error) => {
@@ -322,7 +330,9 @@ pub(crate) async fn delete_bucket_lifecycle(
     Ok(S3Response::new(DeleteBucketLifecycleOutput::default()))
 }
 
-/// Repeats the request to the leader until the bucket has exactly the policies `after_s`.
+/// Replaces the expiry policies of the bucket with `after_s`. The directory of each rule must first
+/// exist and become a subvolume, so this function creates missing directories, and repeats the
+/// request until the leader has finished or [`CONVERSION_TIMEOUT`] has passed.
 async fn replace_policies(
     client: &Client,
     bucket: &str,
@@ -346,7 +356,8 @@ async fn replace_policies(
                     create_directory(client, bucket, prefix).await?;
                 }
             }
-            // A hard link or an entry named `.snapshot` keeps a directory from becoming a subvolume.
+            // A hard link or an entry named `.snapshot` keeps a directory from becoming a
+            // subvolume.
             Err(error)
                 if [ErrorCode::CrossDevice, ErrorCode::AlreadyExists].contains(&error.code()) =>
             {
@@ -360,7 +371,8 @@ async fn replace_policies(
     Err(reject(S3ErrorCode::SlowDown, message))
 }
 
-/// Creates the directory of `prefix` as a PUT of a key in it would, so S3 does not show it while it is empty.
+/// Creates the directory of `prefix` as a PUT of a key in it would, so S3 does not show it while it
+/// is empty.
 async fn create_directory(client: &Client, bucket: &str, prefix: &str) -> Result<()> {
     if prefix.is_empty() {
         return Ok(());
@@ -368,7 +380,8 @@ async fn create_directory(client: &Client, bucket: &str, prefix: &str) -> Result
     let path = ObjectPath::new(bucket, prefix)?;
     let mut destination = Destination::resolve(client, path, WriteConditions::default()).await?;
     match destination.create_directories(path.names().len()).await {
-        // Another client has just removed an empty parent. The leader will report the directory again.
+        // Another client has just removed an empty parent. The caller's next request to the leader
+        // fails with `NotFound` again, and causes another attempt.
         Err(error) if error.is(ErrorCode::NotFound) => Ok(()),
         result => result,
     }

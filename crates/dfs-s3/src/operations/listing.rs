@@ -1,10 +1,12 @@
 //! `ListObjects`, `ListObjectsV2` and `ListObjectVersions`.
 //!
-//! The leader lists paths in the order of keys. With the delimiter `/` it lists only one directory. For
-//! any other, the listing jumps over the rest of each common prefix.
+//! The metadata leader lists paths in the order of S3 keys. With the delimiter `/`, the gateway
+//! asks it for the entries of one directory. With any other delimiter, the gateway lists the whole
+//! tree, and skips the rest of each common prefix once it has found the prefix.
 //!
-//! Entries that S3 does not show cost work too. A page that has passed very many of them ends early, and can even
-//! be empty, as on Amazon S3 after many delete markers.
+//! Entries that S3 does not show, such as hidden directories, also cost the leader work. A page
+//! that has passed very many of them ends early, and can even be empty, like a page on Amazon S3
+//! that has passed many delete markers.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use dfs_client::{Attr, Client, ErrorCode, FileKind, ListDepth, ListQuery, ListedFile};
@@ -112,10 +114,13 @@ struct KeyQuery<'a> {
 struct KeyPage {
     objects: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
-    /// Where the next page starts: the last key or common prefix, a hidden entry after it, or else the marker.
+    /// The position after which the next page starts. It is the last key or common prefix of this
+    /// page, or a later hidden entry if the page has ended early. Initially it is the request's
+    /// marker.
     last: String,
     is_truncated: bool,
-    /// The key of a directory from a mount, which is an object unless the next object is in it.
+    /// An unmarked directory (one that a mount has created) that is held back until the next entry
+    /// is known. Such a directory is listed as an object only if it contains no other object.
     undecided: Option<(String, Attr)>,
 }
 
@@ -124,7 +129,8 @@ impl KeyPage {
         self.objects.len() + self.prefixes.len()
     }
 
-    /// Adds an object, or a directory that has one.
+    /// Offers the next entry in key order: an object, or a directory that contains or is an object.
+    /// This also decides whether the `undecided` directory is listed.
     fn offer(&mut self, query: &KeyQuery<'_>, key: &str, attr: &Attr, object_xattr: Option<&[u8]>) {
         self.undecided
             .take_if(|(dir, _)| key.starts_with(dir.as_str()));
@@ -145,7 +151,8 @@ impl KeyPage {
         }
     }
 
-    /// Ends a page that is not full. The next one starts after `passed`, or after the last entry of this one.
+    /// Ends a page that is not full. The next page starts after `passed` or after the last entry of
+    /// this page, whichever is later. Fails if the listing has made no progress.
     fn end_early(&mut self, query: &KeyQuery<'_>, passed: String) -> Result<()> {
         self.add_undecided(query);
         if !self.is_truncated && passed > self.last {
@@ -205,7 +212,8 @@ async fn list(client: &Client, query: &KeyQuery<'_>) -> Result<KeyPage> {
         && check_key(query.prefix)
         && query.size > 0
     {
-        // The leader does not list the directory in which the prefix ends.
+        // If the prefix is `dir/`, the object `dir/` matches it too, but the leader lists only the
+        // entries inside the directory.
         if let Some(path) =
             directory.filter(|path| path.key() == query.prefix && path.key() > query.marker)
         {
@@ -272,7 +280,8 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             let key = path::key_of(&entry.path);
             if let Some(key) = key.filter(|_| is_shown) {
                 page.offer(query, key, &entry.attr, entry.xattr.as_deref());
-                // The leader omits the entries of such a directory, so it only seems to be empty.
+                // The leader omits the entries of a directory that the access key may not read.
+                // Such a directory only seems to be empty, so it is not listed as an object.
                 page.undecided
                     .take_if(|(_, dir)| is_unreadable(identity, dir));
                 covered = common_prefix(key, query.prefix, query.delimiter);
@@ -280,8 +289,9 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
             if page.is_truncated {
                 return Ok(());
             }
-            // A marker inside a common prefix would make the next page skip that prefix, although a later
-            // object may be in it. With the delimiter `/`, the search has covered the whole prefix.
+            // A marker inside a common prefix would make the next page skip that prefix, although a
+            // later object may be in it. With the delimiter `/`, the search has covered the whole
+            // prefix.
             if let Some(key) = key
                 && (lists_directories
                     || common_prefix(key, query.prefix, query.delimiter).is_none())
@@ -303,7 +313,8 @@ async fn fill(client: &Client, query: &KeyQuery<'_>, page: &mut KeyPage) -> Resu
     }
 }
 
-/// Returns whether `entry` is a directory with an object in it, or may be one, and the cost of finding out.
+/// Returns whether `entry` is a directory that contains an object, and the cost of the search. A
+/// directory that the access key may not search is assumed to contain an object.
 async fn search(client: &Client, entry: &ListedFile) -> Result<(bool, usize)> {
     if entry.attr.kind != FileKind::Directory {
         return Ok((false, 0));

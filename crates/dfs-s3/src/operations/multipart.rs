@@ -1,4 +1,6 @@
-//! Multipart uploads. Each part is a file, and the completed object clones their extents.
+//! The operations of multipart uploads. Each part is a file in the upload's directory (see
+//! [`crate::model::upload_area`]). The completion clones the extents of the parts into the object,
+//! so it copies no data.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +66,8 @@ pub(crate) async fn create_multipart_upload(
         .map(|algorithm| ChecksumPlan::new(algorithm, checksum_type))
         .transpose()?;
     xattrs.extend(plan.map(|plan| (PLAN_XATTR.into(), plan.to_xattr())));
-    // Also rejects a key that cannot be written before its parts are uploaded.
+    // Resolving the destination also rejects an unusable key now, before the client has uploaded
+    // any part.
     let destination = Destination::resolve(client, path, WriteConditions::default()).await?;
     let record = UploadRecord {
         key: input.key.clone(),
@@ -116,7 +119,8 @@ impl<'a> PendingPart<'a> {
 
     async fn publish(self) -> Result<Attr> {
         let name = self.name.as_bytes();
-        // The policy is meant for objects. A part may be sent any number of times.
+        // A write-once policy forbids replacing a file, but S3 allows a part to be uploaded any
+        // number of times. So remove the earlier part first.
         if self.upload.directory.write_once {
             ignore(
                 self.client.unlink(self.upload.directory.ino, name).await,
@@ -163,7 +167,8 @@ pub(crate) async fn upload_part(
     )))
 }
 
-/// The entity tag of such a part is not an MD5, because its data is read only for a checksum.
+/// Creates a part by cloning a range of an object. The entity tag of such a part is not an MD5,
+/// because the gateway reads the data only if the upload needs a checksum.
 pub(crate) async fn upload_part_copy(
     client: &Client,
     request: S3Request<UploadPartCopyInput>,
@@ -289,7 +294,8 @@ struct CompletedObject {
     expiration: Option<String>,
 }
 
-/// Returns the object that the upload `id` has become. A client repeats the completion if the response is lost.
+/// Returns the object that an earlier completion of the upload `id` has created. A client repeats
+/// the completion if the response was lost, and the repeated request must succeed too.
 async fn find_completed(
     client: &Client,
     path: ObjectPath<'_>,
@@ -387,8 +393,8 @@ async fn assemble(
     })
 }
 
-/// Compares the checksums in a completion with those of the `parts` that it has `listed`. Returns the checksum
-/// over all parts, if the upload or its completion has asked for one.
+/// Compares the checksums in a completion with those of the `parts` that it has `listed`. Returns
+/// the checksum over all parts, if the upload or its completion has asked for one.
 fn verify_checksums(
     upload: &MultipartUpload,
     listed: &[CompletedPart],
@@ -457,7 +463,8 @@ fn verify_checksums(
     Ok(Some(checksum))
 }
 
-/// Returns the `stored` parts that a client has `listed`, and the entity tag of their concatenation.
+/// Returns the `stored` parts that a client has `listed`, and the entity tag of their
+/// concatenation.
 fn select_parts(
     listed: &[CompletedPart],
     mut stored: BTreeMap<u16, StoredPart>,
@@ -582,7 +589,8 @@ pub(crate) async fn list_multipart_uploads(
         .filter(|id| !id.is_empty());
     path::look_up_bucket(client, &input.bucket).await?;
 
-    // The first entries by key and upload id, with their start times. A common prefix has no id.
+    // The entries of this page and one more, sorted by key and upload id, with their start times. A
+    // common prefix has no upload id.
     let mut first = BTreeMap::new();
     let area = UploadArea::new(client, &input.bucket);
     area.for_each(|upload| {

@@ -1,7 +1,8 @@
 //! `GetObject`, `HeadObject` and `GetObjectAttributes`.
 //!
-//! A GET reads one version of one inode. A PUT replaces the inode, so it does not disturb a GET. If a
-//! mount overwrites the file and the old data is no longer reachable, the response is cut short.
+//! A GET reads one version of one inode. A PUT of the same key creates a new inode, so it does not
+//! disturb a GET in progress. If a mount overwrites the file in place and the old data is no longer
+//! reachable, the response is cut short, and never mixes two versions.
 
 use std::ops::Range;
 
@@ -30,7 +31,8 @@ use crate::{
     },
 };
 
-/// Bytes per read. Read-ahead, which has its own budget, provides the parallelism.
+/// Bytes per read. A GET makes one read at a time. The client's read-ahead, which has its own
+/// memory budget, fetches further data in parallel.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// The part of an object that a request selects.
@@ -83,8 +85,9 @@ fn part_range(sizes: &[u64], part: i32) -> Result<Range<u64>> {
     Ok(end - sizes[count - 1]..end)
 }
 
-/// Returns the response to a GET or a HEAD without its body, and the bytes that it describes. The two
-/// have the same fields, but s3s has a type for each.
+/// Builds the response to a GET or a HEAD without its body, and returns it with the selected byte
+/// range. This is a macro because the two responses have the same fields, but s3s has a separate
+/// type for each.
 macro_rules! respond {
     ($output:ident, $object:expr, $input:expr) => {{
         let (object, input): (&StoredObject, _) = ($object, $input);
@@ -232,7 +235,8 @@ pub(crate) async fn get_object(
         .map_err(unless_changed)?;
     // A mount may have written to the file since the lookup.
     object.update(file.attr());
-    // A time never matches, because an object can change twice within its second.
+    // `If-Range` matches only an entity tag. A date never matches, because it has whole seconds and
+    // an object can change twice within one second.
     if let Some(expected) = request.headers.get(header::IF_RANGE)
         && object.etag().to_http_header().ok().as_ref() != Some(expected)
     {

@@ -27,7 +27,9 @@ use crate::{
     },
 };
 
-/// A larger upload can wait for memory or for storage nodes, even if its client does not delay it. In bytes.
+/// Size in bytes up to which a body that has already arrived is written without delay. A larger
+/// upload can wait for memory or for storage nodes, so its path is looked up again before the
+/// commit.
 const SMALL_UPLOAD_BYTES: u64 = 64 << 10;
 
 pub(crate) async fn put_object(
@@ -51,7 +53,7 @@ pub(crate) async fn put_object(
     )))
 }
 
-/// Returns the digests of the body, and the header `x-amz-expiration`.
+/// Stores the object of a PUT. Returns the digests of the body, and the header `x-amz-expiration`.
 async fn store(
     client: &Client,
     request: &S3Request<PutObjectInput>,
@@ -155,7 +157,8 @@ pub(crate) async fn copy_object(
         for name in [PARTS_XATTR, PART_CHECKSUMS_XATTR] {
             xattrs.extend(source.xattr(name).map(|value| (name.into(), value.into())));
         }
-        // Only a commit evaluates a condition atomically.
+        // A copy onto itself with conditions takes the general path, because only the commit of a
+        // new file evaluates a condition atomically.
         if source_path == path && conditions.is_empty() {
             (
                 describe_in_place(client, &source, xattrs).await?,
@@ -192,8 +195,10 @@ pub(crate) async fn copy_object(
     }))
 }
 
-/// Gives `object` other attributes. That is how clients correct a time, so the file must keep what a new one
-/// would lose: its hard links, its other extended attributes, and the writers that have it open.
+/// Replaces the S3 attributes of `object` without creating a new file, for a copy of an object onto
+/// itself. Clients make such a copy to correct a time in the metadata. A new file would lose the
+/// hard links, the other extended attributes, and the writes of processes that have the old file
+/// open.
 async fn describe_in_place(
     client: &Client,
     object: &StoredObject,
@@ -210,7 +215,8 @@ async fn describe_in_place(
     }
     xattrs.insert(STAMP_XATTR.into(), object::stamp_of(&attr));
     replace_xattrs(client, attr.ino, &xattrs).await?;
-    // Last, because it would make the attributes of an earlier content count again.
+    // Bind the entity tag last. A current binding makes the gateway trust all S3 attributes of the
+    // file, so those of earlier content must be gone by then.
     let binding = object::bind_etag(attr.ino, attr.data_version, object.etag().value());
     client
         .setxattr(attr.ino, OBJECT_XATTR.as_bytes(), &binding, XattrMode::Any)
@@ -218,7 +224,8 @@ async fn describe_in_place(
     Ok(attr)
 }
 
-/// Returns the checksum of `range` of `source`, which is read unless the object has that checksum.
+/// Returns the checksum of `range` of `source`. The data is read unless the range is the whole
+/// object and a checksum of the whole content with `algorithm` is stored.
 pub(crate) async fn checksum_of(
     client: &Client,
     source: &StoredObject,
@@ -247,7 +254,7 @@ pub(crate) async fn find_source(
     }
 }
 
-/// Parses a metadata or tagging directive.
+/// Returns whether a metadata or tagging directive is `REPLACE`. The default is `COPY`.
 fn replaces(directive: Option<&str>) -> Result<bool> {
     match directive {
         None | Some(MetadataDirective::COPY) => Ok(false),

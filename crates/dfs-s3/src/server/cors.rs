@@ -1,12 +1,13 @@
 //! Cross-origin resource sharing, for the origins that the operator has listed.
 //!
-//! It only lets a page read responses. Every request still needs its own signature, which a browser never
-//! adds by itself.
+//! CORS only allows a web page to read the gateway's responses, and grants no access to data. Every
+//! request still needs its own signature, which a browser never adds by itself as it does with
+//! cookies.
 
 use http::{HeaderMap, HeaderValue, header};
 
-/// Returns the headers that allow a request with `headers`, or `None` unless its origin is among `allowed`.
-/// They also answer a preflight.
+/// Returns the CORS response headers for a request with `headers`, or `None` if its origin is not
+/// in `allowed`. The same headers answer a preflight request.
 pub(crate) fn permission(allowed: &[String], headers: &HeaderMap) -> Option<HeaderMap> {
     let origin = headers.get(header::ORIGIN)?;
     if !allowed

@@ -22,7 +22,7 @@ macro_rules! operations {
                 }
             )+
 
-            /// By default, s3s treats a form as a PUT.
+            /// Refuses form uploads, which s3s would by default pass to `put_object`.
             async fn post_object(
                 &self,
                 _: S3Request<dto::PostObjectInput>,

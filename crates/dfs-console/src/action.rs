@@ -42,7 +42,8 @@ struct PreviewPage<'a> {
     button: &'a str,
     action: &'a PageUrl,
     cancel: &'a PageUrl,
-    /// `None` for a read-only login, whose user could forge an administrator's request with it.
+    /// `None` for a read-only login. With the CSRF token, such a user could build a form that an
+    /// administrator's browser submits with the administrator's cookie.
     csrf_token: Option<&'a str>,
 }
 

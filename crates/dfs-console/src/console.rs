@@ -1,4 +1,5 @@
-//! The state that all requests share.
+//! The state that all requests share: the connection to the cluster, the login and CSRF tokens, the
+//! cached cluster status, and the running snapshot restores.
 
 pub(crate) mod login;
 pub(crate) mod monitor;
@@ -30,7 +31,9 @@ pub(crate) struct Console {
     dfs: Connection,
     logins: LoginTokens,
     scheme: Scheme,
-    /// Independent of `logins`, because browsers send the cookie to every port of the host.
+    /// Generated independently of the login tokens. Browsers send the login cookie to every port of
+    /// the host, so another server on the host may learn a login token, and must not be able to
+    /// derive the CSRF token from it.
     csrf_token: SecretToken,
     monitor: ClusterMonitor,
     restores: Arc<RestoreJobs>,

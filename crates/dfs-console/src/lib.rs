@@ -1,9 +1,10 @@
-//! The web console: an HTTP server that renders the views of [`dfs_admin_views`] as HTML. `dfsctl console`
-//! runs it with [`serve`].
+//! The web console: an HTTP server that renders the views of [`dfs_admin_views`] as HTML.
+//! `dfsctl console` runs it with [`serve`].
 //!
 //! A request for a page passes through `server::auth`, which checks the login and rejects forged
-//! requests, and `server::layout`, which limits the handler's duration and frames its result. Pages about
-//! the state of the cluster read the copy in `console::monitor` instead of querying the leader.
+//! requests, and `server::layout`, which limits the handler's duration and frames its result. Pages
+//! about the state of the cluster read the copy in `console::monitor` instead of querying the
+//! leader.
 //!
 //! Templates are in `templates/` and escape every value; `|safe` is applied only to the output of
 //! other templates. `assets/` is embedded in the binary. See `docs/adr/0030-web-console.md`.
@@ -56,8 +57,8 @@ const SECURITY_HEADERS: [(&str, &str); 7] = [
 ];
 
 /// Polls the cluster of `dfs` and serves requests on `listener` until the future is dropped. With
-/// `tls`, the protocol is HTTPS. Anyone who presents the administrator's token of `logins` acts with
-/// the credentials of `dfs`.
+/// `tls`, the protocol is HTTPS. Anyone who presents the administrator's token of `logins` acts
+/// with the credentials of `dfs`.
 ///
 /// An action may open a session, so the caller should close `dfs` afterwards.
 ///

@@ -4,7 +4,8 @@ use dfs_admin_views::error::CliError;
 
 use super::token::SecretToken;
 
-/// What a request may do. [`crate::server::auth`] adds it to the extensions of every request that is logged in.
+/// What a request may do. [`crate::server::auth`] adds it to the extensions of every request that
+/// is logged in.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum LoginRole {
     /// See every page, and perform actions.
@@ -23,7 +24,7 @@ impl LoginTokens {
     /// `admin` allows everything that the console offers, and `read_only` allows no action.
     ///
     /// # Errors
-    /// The tokens are equal, so the read-only one would allow actions.
+    /// The two tokens are equal, so the read-only token would allow actions.
     pub fn new(admin: SecretToken, read_only: SecretToken) -> Result<Self, CliError> {
         if admin.matches(read_only.as_str().as_bytes()) {
             return Err(CliError::usage(

@@ -1,9 +1,10 @@
 //! The console's copy of the cluster status, load history and event log.
 //!
-//! One task polls the leader and publishes immutable [`PollResult`]s, so the load on the leader
-//! does not depend on the number of browser tabs. It polls when a request finds the result outdated,
-//! and otherwise just often enough to keep the load history across a leader change. After a failed
-//! poll, the result keeps the last data.
+//! One task polls the metadata leader and publishes immutable [`PollResult`]s, so the load on the
+//! leader does not depend on the number of browser tabs. The task polls when a request finds the
+//! latest result outdated. Without requests, it polls just often enough that the load history
+//! survives a change of the leader. After a failed poll, the result keeps the data of the last
+//! successful poll.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ const POLL_PAUSE: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout of each request to the leader. An election takes less than 2 s.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
-/// Age of the result from which a request triggers a poll.
+/// A request triggers a poll if the latest result is older than this.
 const RESULT_AGE_MAX: Duration = Duration::from_millis(1500);
 /// How long a request waits for that poll before it uses the previous result.
 const POLL_WAIT_MAX: Duration = Duration::from_millis(1500);
@@ -50,7 +51,7 @@ pub(crate) struct ClusterData {
     pub(crate) history: Vec<v1::LoadSample>,
     /// The event log, oldest first.
     pub(crate) events: Arc<Vec<EventView>>,
-    /// The highest number of missing replicas since none were missing.
+    /// The highest number of missing replicas since the last poll at which none were missing.
     pub(crate) missing_replicas_peak: u64,
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct PollResult {
 pub(crate) struct ClusterMonitor {
     latest: watch::Sender<PollResult>,
     poll_requested: Notify,
-    /// Requested only while a browser shows it.
+    /// The cached list of client sessions. It is not polled, but fetched when a page needs it.
     client_list: Mutex<Option<(Instant, Arc<ClientList>)>>,
 }
 
@@ -116,7 +117,8 @@ impl ClusterMonitor {
 
     /// Returns a recent list of the client sessions.
     pub(crate) async fn client_list(&self, dfs: &Connection) -> Result<Arc<ClientList>, CliError> {
-        // Held during the request, so that concurrent callers share it.
+        // The lock is held during the request to the leader, so that concurrent callers wait for
+        // that request and share its result.
         let mut cached = self.client_list.lock().await;
         if let Some((received, list)) = &*cached
             && received.elapsed() < CLIENT_LIST_TTL
@@ -132,7 +134,8 @@ impl ClusterMonitor {
     pub(crate) async fn run(&self, dfs: &Connection) -> Infallible {
         loop {
             let result = poll(dfs, self.latest().data).await;
-            // Requests do not wait for a poll during an outage, so its end must be noticed promptly.
+            // During an outage, requests do not wait for a poll. Keep polling without them, so that
+            // the end of the outage is noticed promptly.
             let is_outage = result
                 .error
                 .as_ref()
@@ -242,7 +245,8 @@ async fn update_events(
 /// Appends `samples`, which are newer than `history`, and keeps the hour before `now_ns`.
 fn merge_history(history: &mut Vec<v1::LoadSample>, samples: Vec<v1::LoadSample>, now_ns: i64) {
     history.extend(samples);
-    // Samples from the future would hide all new ones. They exist if cluster time was set back.
+    // Drop samples from the future, which exist if cluster time was set back. They would hide all
+    // new samples.
     let last_hour = now_ns.saturating_sub(HISTORY_NS)..=now_ns;
     history.retain(|sample| last_hour.contains(&sample.end_ns));
 }

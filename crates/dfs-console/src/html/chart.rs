@@ -81,7 +81,8 @@ pub(crate) struct SeriesDefinition {
 }
 
 impl SeriesDefinition {
-    /// The value, limited to a range that can be drawn. It originates from a client.
+    /// Returns the value of this series in `load`, clamped to a range that can be drawn. The load
+    /// is reported by clients, so it can be any number.
     fn value_of(&self, load: &v1::Load) -> f64 {
         let value = (self.value)(load);
         if value.is_nan() {

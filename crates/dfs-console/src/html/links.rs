@@ -1,7 +1,7 @@
 //! The addresses of pages, and the cluster paths in them.
 //!
-//! Links carry paths as percent-encoded bytes. Pages show them in the form of [`escape`], which text
-//! fields also accept.
+//! Links carry paths as percent-encoded bytes. Pages show them in the form of [`escape`], which
+//! text fields also accept.
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
 

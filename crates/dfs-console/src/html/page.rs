@@ -91,7 +91,8 @@ impl PageError {
         }
     }
 
-    /// The error of the last poll, whatever its kind. The page is retried until a poll succeeds.
+    /// The page for the error of the last poll, whatever its kind. The browser reloads the page
+    /// until a poll succeeds.
     pub(crate) fn unavailable(error: CliError) -> Self {
         Self {
             status: StatusCode::SERVICE_UNAVAILABLE,

@@ -1,4 +1,5 @@
-//! The file browser: directory listings and the attributes of files. File contents are never served.
+//! The file browser: directory listings and the attributes of files. File contents are never
+//! served.
 //!
 //! A page costs one lookup per path component and one request for its entries or extents, whatever
 //! the size of the directory or file.
@@ -297,7 +298,7 @@ async fn directory_page(
         pager,
     };
     let page = Page::new(display_path(&directory.path), &content)?;
-    // A refresh would traverse the tree again.
+    // A page with a measurement is not live, because each refresh would traverse the tree again.
     Ok(if is_measuring { page } else { page.live() })
 }
 
@@ -329,7 +330,7 @@ struct FilePage {
     header: PathHeader,
     attributes: Vec<(&'static str, String)>,
     activity: Vec<(&'static str, String)>,
-    /// Only a regular file has one.
+    /// `None` unless the inode is a regular file.
     replica_map: Option<ReplicaMap>,
 }
 

@@ -396,7 +396,8 @@ async fn preview(
         let targets = pluralize(impact.targets.into(), "other node");
         let free = bytes(impact.free_bytes);
         preview.fact("Free space", format!("{free} on {targets}"));
-        // As on the command line, the drain may start and then waits for more nodes or space.
+        // As on the command line, these obstacles do not prevent the drain. It starts, and then
+        // waits for more nodes or more space.
         for blocker in &result.blockers {
             preview.warning(format!("The drain cannot finish: {blocker}"));
         }

@@ -206,8 +206,9 @@ async fn overview(State(console): State<Arc<Console>>, url: PageUrl) -> PageResu
 
 fn capacity_summary(status: &ClusterStatus) -> CapacitySummary {
     let (used, total) = status.used_and_total_bytes();
-    // The leader's accounting and the reports of the nodes are seconds apart, so each part is
-    // limited to the space that is still unexplained.
+    // The leader's accounting and the usage reports of the nodes are seconds apart, so the parts
+    // can add up to more than the used space. Each part is therefore limited to the space that the
+    // earlier parts have left.
     let mut files = used;
     let reclaimable = &status.reclaimable;
     let [snapshots, trash, garbage] = [

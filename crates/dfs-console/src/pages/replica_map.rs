@@ -35,7 +35,8 @@ pub(crate) struct ReplicaMap {
     /// The nodes that hold a replica of any extent of the page, by rack and name.
     nodes: Vec<ReplicaHolder>,
     extents: Vec<ExtentRow>,
-    /// Qualifies the verdict if the file has other pages; otherwise empty.
+    /// Text that restricts the verdict to this page if the file has extents on other pages;
+    /// otherwise empty.
     scope: &'static str,
     pager: Pager,
 }

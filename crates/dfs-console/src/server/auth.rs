@@ -34,7 +34,8 @@ struct LoginPage {
     is_token_wrong: bool,
 }
 
-/// Middleware that rejects requests without a login, actions of a read-only login, and forged requests.
+/// Middleware that rejects requests without a login, actions of a read-only login, and forged
+/// requests.
 pub(crate) async fn authenticate(
     State(console): State<Arc<Console>>,
     mut request: Request,
@@ -75,7 +76,8 @@ pub(crate) async fn authenticate(
         }
     }
 
-    // Handlers build links from the URL, which must not spread the token.
+    // Remove the login token from the URL. Handlers build links from the request's URL, and those
+    // links must not contain the token.
     match url.without("token").to_string().parse() {
         Ok(uri) => *request.uri_mut() = uri,
         Err(_) => return StatusCode::URI_TOO_LONG.into_response(),
@@ -98,7 +100,8 @@ pub(crate) async fn authenticate(
     response
 }
 
-/// Cookies are not separated by port, so the name contains the port that the browser connects to.
+/// Returns the name of the login cookie. Browsers do not separate cookies by port, so the name
+/// contains the port, which keeps two consoles on one host from overwriting each other's cookie.
 /// With the prefix `__Host-`, browsers let neither a plain HTTP response nor another host of the
 /// domain set the cookie.
 fn cookie_name(scheme: Scheme, headers: &HeaderMap) -> String {

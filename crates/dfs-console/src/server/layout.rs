@@ -34,15 +34,16 @@ use crate::{
     },
 };
 
-/// Marks the requests that update a page.
+/// The header with which `console.js` marks a request that refreshes a page.
 const REFRESH_HEADER: &str = "x-console-refresh";
-/// How long the result of such a request is shared with other tabs.
+/// How long the page that was rendered for a refresh is reused for other browser tabs.
 const REFRESH_CACHE_TTL: Duration = Duration::from_millis(1500);
 /// Time after which the handler of a page is cancelled.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which the browser gets a response although its action is still running.
 pub(crate) const ACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Age of the data from which the banner appears although no poll has failed yet.
+/// Age of the cached cluster status at which the connection banner appears, even if no poll has
+/// failed yet.
 const STALE_AGE: Duration = Duration::from_secs(5);
 /// Maximum number of notices that wait for their redirect.
 const NOTICES_MAX: usize = 32;
@@ -60,8 +61,9 @@ const SECTIONS: [(&str, &str, &[&str]); 8] = [
     ("Events", "events", &["/events"]),
 ];
 
-/// The results of actions, each kept until the browser has followed the redirect. The URL carries
-/// only an id, so that a link cannot make the console show arbitrary text.
+/// The notices that report the results of actions. Each is kept until the browser has followed the
+/// redirect after its action. The URL of the redirect carries only the notice's id, so that a
+/// crafted link cannot make the console show arbitrary text.
 #[derive(Debug, Default)]
 struct NoticeQueue(Mutex<VecDeque<(String, String)>>);
 
@@ -83,8 +85,9 @@ impl NoticeQueue {
     }
 }
 
-/// Lets all tabs that show the same URL share one call of its handler. Roles share nothing, because
-/// the preview of an action has the CSRF token only for an administrator.
+/// Lets all tabs that refresh the same URL share one call of its handler. The login role is part of
+/// the key, because the preview of an action contains the CSRF token for an administrator, and a
+/// read-only login must not get that page.
 #[derive(Debug, Default)]
 struct RefreshCache(Mutex<HashMap<(LoginRole, String), (Instant, SharedPage)>>);
 
@@ -140,7 +143,8 @@ pub(crate) async fn serve_page(
     if request.headers().contains_key(REFRESH_HEADER) {
         let entry = server.refresh_cache.entry(role, &url);
         let page = entry.get_or_init(|| run_handler(request, next)).await;
-        // Browsers log every other status as an error. The script reads the status from the page.
+        // Always respond with 200, because browsers log a failed background request as an error.
+        // `console.js` reads the real status from the page.
         return (
             StatusCode::OK,
             render(&server.console, role, &url, page, None),
@@ -173,7 +177,8 @@ async fn serve_action(
     request: Request,
     next: Next,
 ) -> Response {
-    // In its own task, so that a closed tab does not cancel an action between two of its steps.
+    // The action runs in its own task. Otherwise closing the tab would drop this future, and cancel
+    // the action between two of its steps.
     let action = tokio::spawn(next.run(request));
     let mut page = match timeout(ACTION_TIMEOUT, action).await {
         Ok(Ok(mut response)) => match response.extensions_mut().remove::<ActionOutcome>() {
@@ -198,7 +203,8 @@ async fn serve_action(
             "check whether it has taken effect before you repeat it",
         )),
     };
-    // A refresh would replace the result with the preview.
+    // A refresh would send GET to the action's URL, and so replace this result with the preview of
+    // the action.
     page.refresh = RefreshMode::Static;
     render(&server.console, role, url, &page, None)
 }

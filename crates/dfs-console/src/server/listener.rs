@@ -21,14 +21,15 @@ use super::layout::ACTION_TIMEOUT;
 
 /// Maximum number of connections. A browser opens up to six.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
-/// Age at which a connection is closed: the time of the slowest handler, and some for the network.
+/// Age at which a connection is closed: the time limit of an action, plus a margin for the network.
 pub(crate) const CONNECTION_AGE_MAX: Duration =
     ACTION_TIMEOUT.saturating_add(Duration::from_secs(15));
 
 type BrowserConnection = Either<Connection, TlsStream<Connection>>;
 
-/// A listener that keeps at most [`CONNECTIONS_MAX`] connections open. A further one evicts the
-/// oldest of the address that has the most, so idle connections cannot keep a browser out.
+/// A listener that keeps at most [`CONNECTIONS_MAX`] connections open. At that limit, a new
+/// connection evicts the oldest connection of the peer address that has the most, so a peer with
+/// idle connections cannot keep a browser out.
 pub(crate) struct BoundedListener(BoxStream<'static, io::Result<BrowserConnection>>);
 
 impl BoundedListener {
@@ -44,8 +45,9 @@ impl BoundedListener {
                 }
             }
         });
-        // The limit on connections bounds the handshakes. With a limit here, silent peers would
-        // stop the listener from accepting, and nothing would evict them.
+        // The number of concurrent handshakes needs no limit of its own, because the number of
+        // connections is limited. With such a limit, peers that never finish their handshake would
+        // stop the listener from accepting, and only an accepted connection evicts them.
         Self(handshakes.buffer_unordered(usize::MAX).boxed())
     }
 }

@@ -108,8 +108,8 @@ impl ClassOverview {
 }
 
 impl ClassStatus {
-    /// Describes the data that cannot be read without the class, as in `4.0 MiB in /a, /b`; `None` if
-    /// there is none.
+    /// Describes the data that cannot be read without the class, as in `4.0 MiB in /a, /b`; `None`
+    /// if there is none.
     #[must_use]
     pub fn describe_dependent_data(&self) -> Option<String> {
         let lost = self.lost_on_failure.filter(|lost| lost.chunks > 0)?;

@@ -18,7 +18,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Does not contact the cluster, because many commands need no session and some no leader.
+    /// Creates the connection without contacting the cluster, because many commands need no client
+    /// session, and some must work without a leader.
     ///
     /// # Errors
     /// The options are invalid.
@@ -41,7 +42,8 @@ impl Connection {
     /// # Errors
     /// The deadline expired.
     pub async fn before_now(&self, ago: Duration) -> Result<i64, Error> {
-        // Unlike the cluster status, a refresh is open to every role.
+        // Learn the cluster time by refreshing the credentials, which every role may do. Not every
+        // role may request the cluster status.
         self.client()
             .refresh_credentials(self.options().deadline)
             .await?;

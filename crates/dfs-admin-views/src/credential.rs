@@ -84,16 +84,16 @@ pub struct ClientView {
     pub locks: u64,
     /// Number of leases on directories and inodes.
     pub leases: u64,
-    /// Number of directories that the client has exclusively.
+    /// Number of directories on which the client holds an exclusive lease.
     pub exclusive_leases: u64,
-    /// Number of recalls that the current leader has sent to the client.
+    /// Number of lease recalls that the current leader has sent to the client.
     pub recalls: u64,
     /// Total time for which changes have waited for these recalls, in milliseconds.
     pub delay_ms: u64,
-    /// The session that has waited last; `null` if none has.
+    /// The session whose change has most recently waited for such a recall; `null` if none has.
     pub last_delayed_session: Option<u64>,
-    /// `stalled` or `dropped` if changes that the client has logged under `write_behind` do not reach
-    /// the cluster; otherwise `null`.
+    /// `stalled` or `dropped` if changes that the client has logged under `write_behind` do not
+    /// reach the cluster; otherwise `null`.
     pub log_problem: Option<&'static str>,
 }
 

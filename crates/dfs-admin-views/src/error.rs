@@ -133,9 +133,11 @@ impl From<TransferError> for CliError {
     fn from(error: TransferError) -> Self {
         match error {
             TransferError::Source(error) => error.into(),
-            // The hints of a client error would refer to the wrong cluster.
+            // An error from the target cluster is not converted like other client errors, because
+            // their hints would refer to the source cluster.
             TransferError::Target(ref cause) if cause.code() == ErrorCode::Unauthenticated => {
-                // Not a denial, which would be explained with the credentials of this command.
+                // This is not reported as a denial. A denial would be explained with the
+                // credentials of this command, but the rejected credential is the mirror's.
                 Self::local("the target has revoked the credential of the mirror, or it has expired").hint(
                     "if the target was promoted, `dfsctl mirror reverse` fails back; otherwise run `dfsctl mirror create` with a new token",
                 )

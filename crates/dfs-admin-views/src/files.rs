@@ -12,7 +12,8 @@ use crate::{
     path::{cluster_path, join_path, to_path},
 };
 
-/// Returns the attributes of the inode at the cluster path `path`. `action` starts the error message.
+/// Returns the attributes of the inode at the cluster path `path`. `action` starts the error
+/// message.
 pub async fn stat_path(dfs: &Dfs, path: &[u8], action: &str) -> Result<Attr, CliError> {
     let metadata = dfs.symlink_metadata(to_path(path)).await;
     Ok(metadata.context(action, path)?.into_attr())

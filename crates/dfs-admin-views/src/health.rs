@@ -37,10 +37,11 @@ pub const AMPLE_FREE_BYTES: u64 = 5 << 30;
 pub const AMPLE_FREE_INODES: u64 = 100_000;
 /// Free bytes below which the WAL of a metadata node is about to run out of space.
 pub const METADATA_FULL_BYTES: u64 = 1 << 20;
-/// Log entries by which a follower may lag. Far more than are in flight under load.
+/// Number of log entries by which a follower may lag. It is far more than are in flight under load.
 const LAG_MAX_ENTRIES: u64 = 10_000;
-/// One overrun of the leader's log costs a follower a snapshot. After a second one, snapshots do not
-/// help either.
+/// Number of log overruns that is tolerated per follower. In an overrun, the log that the follower
+/// still needs exceeds the leader's limit, and the follower must catch up from a snapshot. A second
+/// overrun shows that the follower cannot catch up with snapshots either.
 const LOG_OVERRUNS_MAX: u64 = 1;
 /// Tolerated clock offset. Smaller offsets are indistinguishable from message latency.
 pub const CLOCK_SKEW_MAX_MS: u64 = 10_000;
@@ -126,7 +127,8 @@ pub enum CheckCode {
     StorageClassUnmet,
     /// The data that waits for a move to its class or to an emptier node does not shrink.
     MovesStalled,
-    /// Moved or cloned files have less redundancy than their directory's policy, or cannot be copied to it.
+    /// Moved or cloned files have less redundancy than their directory's policy, or cannot be
+    /// copied to it.
     FilesOffPolicy,
     /// Chunks of deleted files that a snapshot may contain are under-replicated or missing.
     SnapshotDataAtRisk,
@@ -170,7 +172,8 @@ pub enum CheckCode {
     ScrubPaused,
     /// Metadata backups have stopped, and the hold of the last one is ending.
     BackupOverdue,
-    /// The last complete snapshot of a mirror or of a scheduled backup is much older than its interval.
+    /// The last complete snapshot of a mirror or of a scheduled backup is much older than its
+    /// interval.
     TransferOverdue,
     /// The target of a mirror lacks data that the source has lost.
     MirrorIncomplete,
@@ -178,7 +181,8 @@ pub enum CheckCode {
     RepositoryRunFailed,
     /// A repository has files that cannot be restored.
     RepositoryDamaged,
-    /// The scheduled runs of a backup have not verified its repository for much longer than their interval.
+    /// The scheduled runs of a backup have not verified its repository for much longer than their
+    /// interval.
     RepositoryUnverified,
     /// A mount with `write_behind` has changes that do not reach the cluster.
     WriteBehindStalled,
@@ -277,8 +281,8 @@ pub struct HealthCheck {
     pub code: CheckCode,
     /// `WARN` or `ERR`, as determined by `code`.
     pub level: HealthLevel,
-    /// `cluster`, the name of a node, storage class or credential, the path of a directory, `session N`, or
-    /// `NODE:PATH` for a disk of a storage node.
+    /// `cluster`, the name of a node, storage class or credential, the path of a directory,
+    /// `session N`, or `NODE:PATH` for a disk of a storage node.
     pub object: String,
     /// Human-readable description, which names the object.
     pub message: String,
@@ -573,7 +577,8 @@ fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
     }
 }
 
-/// Compares the clocks with their median, so that a leader with a wrong clock blames no other node.
+/// Compares each node's clock with the median of all clocks. If they were compared with the
+/// leader's clock, a leader with a wrong clock would make all other nodes look wrong.
 fn check_clocks(
     checks: &mut CheckList,
     leader: &str,
@@ -595,7 +600,8 @@ fn check_clocks(
     let Some(last) = offsets_ms.len().checked_sub(1) else {
         return;
     };
-    // Of two medians, the one that is closer to the leader's clock.
+    // With an even number of clocks, use the value between the two middle ones that is closest to
+    // the leader's clock, whose offset is 0.
     let median_ms = 0.clamp(offsets_ms[last / 2].0, offsets_ms[last.div_ceil(2)].0);
     for (offset_ms, name) in offsets_ms {
         check_clock(checks, name, offset_ms.saturating_sub(median_ms));
@@ -851,8 +857,9 @@ fn repair_next_step(status: &ClusterStatusResponse) -> &'static str {
     }
 }
 
-/// Returns what to do if fewer than `needed` storage nodes accept new chunks. Fewer replicas are advised
-/// only to a cluster that is too small, because an outage is no reason to give up redundancy.
+/// Returns the next step for a cluster in which fewer than `needed` storage nodes accept new
+/// chunks. A lower replication factor is suggested only if the cluster has too few nodes in total,
+/// because a temporary outage is no reason to give up redundancy.
 fn missing_nodes_next_step(status: &ClusterStatusResponse, needed: u32) -> String {
     let is_staying =
         |node: &&NodeStatus| !matches!(node.admin(), AdminState::Draining | AdminState::Drained);
@@ -891,7 +898,8 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             missing_nodes_next_step(status, settings.replication),
         );
     }
-    // The leader also finds no space on nodes without a writable disk, which has another remedy.
+    // The leader also reports a lack of space if nodes have no writable disk. That needs another
+    // remedy, so this check applies only if enough nodes are writable.
     if !status.out_of_space.is_empty() && writable >= settings.write_quorum {
         let has_emptier_node = status.nodes.iter().any(|node| {
             node.state() == NodeState::Alive && node.used_bytes < node.capacity_bytes / 5 * 4
@@ -946,7 +954,9 @@ fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusRespon
     }
 }
 
-/// A backup is overdue after two thirds of the last one's hold, which leaves time to react.
+/// Checks the age of the last metadata backup. A backup has a *hold*, the time for which the
+/// cluster keeps the chunks that the backup refers to. The next backup is overdue after two thirds
+/// of the hold, which leaves the administrator time to react.
 fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
     let Some(last) = status.last_backup else {
         return;
@@ -1040,7 +1050,7 @@ fn check_repositories(checks: &mut CheckList, status: &ClusterStatusResponse) {
                  backups with `dfsctl backup prune --id`, and run `dfsctl backup create`",
             );
         }
-        // Without any runs, the overdue transfer says it all.
+        // If the backup does not run at all, it is already reported as overdue.
         if backup.unverified && !backup.overdue {
             let age = backup.describe_verification().unwrap_or_default();
             checks.add(
@@ -1069,7 +1079,8 @@ fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
             ),
         };
         let object = format!("session {}", client.session_id);
-        // A client chooses its description, so only the credential tells whose report this is.
+        // A client can put anything into its description, so the message also names the credential,
+        // which the client cannot forge.
         let owner = match client.credential.clone().map(Credential::try_from) {
             Some(Ok(credential)) => credential.to_string(),
             Some(Err(_)) | None => "an unknown client".to_owned(),
@@ -1177,7 +1188,8 @@ fn describe_expiry(expires_ns: i64, now_ns: i64) -> String {
     format!("{verb} at {} UTC", format_utc(expires_ns))
 }
 
-/// One check for all nodes, because it applies to all of them after an election.
+/// Reports the storage nodes that have not sent a heartbeat to this leader yet. One check covers
+/// them all, because right after an election this is true of every node.
 fn check_first_heartbeats(checks: &mut CheckList, status: &ClusterStatusResponse) {
     let unreported = status.nodes.iter().filter(|node| is_presumed_alive(node));
     let count = unreported.count() as u64;
@@ -1319,7 +1331,7 @@ fn check_disks(checks: &mut CheckList, status: &ClusterStatusResponse) {
         .map(|disk| disk.sync_latency_ms)
         .collect();
     latencies_ms.sort_unstable();
-    // The lower median, so that one slow disk out of two is an outlier.
+    // Use the lower of two middle values, so that one slow disk out of two is an outlier.
     let typical_ms = latencies_ms
         .get(latencies_ms.len().saturating_sub(1) / 2)
         .copied()
@@ -1407,8 +1419,9 @@ fn check_disk_space(
     }
     let reclaimable_bytes = disk.used_bytes / 1000 * reclaimable_per_mille;
     let free_bytes = disk.capacity_bytes.saturating_sub(disk.used_bytes);
-    // The capacity is the used plus the free space, so the first test does not detect a disk that
-    // is filled with other files.
+    // A disk's capacity is the space that chunks use plus the free space, so it shrinks when other
+    // files fill the file system. The first test would miss that, so the second looks at the whole
+    // file system.
     let is_space_low = is_low(
         free_bytes.saturating_add(reclaimable_bytes),
         disk.capacity_bytes,
@@ -1457,7 +1470,8 @@ fn reclaimable_per_mille(status: &ClusterStatusResponse) -> u64 {
     u64::try_from(per_mille).unwrap_or(u64::MAX).min(1000)
 }
 
-/// Excludes new chunks that are still replicating, because there are always some during writes.
+/// Returns the number of under-replicated chunks. New chunks that are still being replicated do not
+/// count, because there are always some during writes.
 fn under_replicated_count(status: &ClusterStatusResponse) -> u64 {
     let chunks = status.chunks.unwrap_or_default();
     chunks.under_replicated.saturating_sub(status.replicating)

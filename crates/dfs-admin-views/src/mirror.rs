@@ -32,31 +32,31 @@ pub enum MirrorState {
     Promoting,
 }
 
-/// The part that a subvolume has in a transfer.
+/// The role of a subvolume in a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum MirrorSide {
-    /// It sends to another cluster.
+    /// The subvolume is the source of a mirror, and sends snapshots to another cluster.
     Source,
-    /// It receives from another cluster, or from a restore.
+    /// The subvolume receives snapshots from another cluster, or from a restore.
     Target,
-    /// It sends to a repository.
+    /// The subvolume sends snapshots to a backup repository.
     Backup,
 }
 
-/// One side of a mirror, or a backup, as `dfsctl mirror list` and `dfsctl backup status` print it with
-/// `--json`.
+/// One side of a mirror, or a backup, as `dfsctl mirror list` and `dfsctl backup status` print it
+/// with `--json`.
 #[derive(Clone, Debug, Serialize)]
 pub struct MirrorView {
     /// Absolute path of the directory.
     #[serde(flatten)]
     pub path: NameField,
-    /// Its part.
+    /// The role of the directory in the transfer.
     pub side: MirrorSide,
     /// Where the source sends to; `None` for a target.
     pub destination: Option<String>,
-    /// What it is doing.
+    /// The current activity of the mirror or the backup.
     pub state: MirrorState,
     /// Seconds between transfers; 0 if none is scheduled.
     pub interval_s: u32,
@@ -64,35 +64,39 @@ pub struct MirrorView {
     pub complete_ns: Option<i64>,
     /// Whether the next snapshot is much later than the interval allows.
     pub overdue: bool,
-    /// Of a source: the limit in bytes per second.
+    /// For a source, the rate limit in bytes per second.
     pub rate_limit: Option<u64>,
-    /// Of a source: the bytes that the last complete transfer has sent.
+    /// For a source, the number of bytes that the last complete transfer has sent.
     pub sent_bytes: Option<u64>,
-    /// Of a source: why the last run has failed.
+    /// For a source, the error of the last run if that has failed.
     pub error: Option<String>,
-    /// The number of snapshots that a target retains, or of backups that a schedule does.
+    /// The number of snapshots that a target retains, or the number of backups that a schedule
+    /// retains.
     pub keep: Option<u32>,
-    /// The numbers of hourly, daily and weekly ones that are retained in addition.
+    /// The numbers of hourly, daily and weekly snapshots or backups that are retained in addition
+    /// to `keep`.
     pub periodic: Option<[u32; 3]>,
-    /// Of a source: why a scheduled transfer that is due does not run.
+    /// For a source, what a scheduled transfer that is due is waiting for.
     pub waits_for: Option<&'static str>,
     /// The files whose data the copy lacks. A target knows only their number.
     pub damage: Option<String>,
-    /// Of a target with such files: the id of the last snapshot without them.
+    /// For a target with `damage`, the id of the last snapshot that has no damaged files.
     pub last_complete_snapshot: Option<u32>,
     /// Whether this cluster is in safe mode.
     #[serde(skip)]
     pub is_safe_mode: bool,
-    /// Of a backup: when a scheduled run last read its share of the repository.
+    /// For a backup, when a scheduled run last verified its share of the repository, in nanoseconds
+    /// since the Unix epoch.
     pub verified_ns: Option<i64>,
-    /// Of a backup: whether that is much longer ago than the interval allows.
+    /// For a backup, whether the last verification is much older than the interval allows.
     pub unverified: bool,
     #[serde(skip)]
     now_ns: i64,
 }
 
 impl MirrorView {
-    /// Returns the mirror to a subvolume and the one from it, as far as they exist, and its backups.
+    /// Returns the mirror to a subvolume and the one from it, as far as they exist, and its
+    /// backups.
     #[must_use]
     pub fn all_of(info: &v1::SubvolumeInfo) -> Vec<Self> {
         let Some(status) = &info.mirror else {
@@ -196,7 +200,8 @@ impl MirrorView {
 }
 
 fn obstacle(status: &v1::MirrorStatus, source: &v1::MirrorSource) -> Option<&'static str> {
-    /// A worker looks for transfers every second.
+    /// How long a transfer may be due before it counts as waiting. A worker looks for transfers
+    /// every second.
     const PICKUP_NS: i64 = 5_000_000_000;
     if source.owner != 0 || source.progress?.interval_s == 0 {
         None

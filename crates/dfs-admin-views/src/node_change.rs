@@ -95,7 +95,8 @@ fn serialize_impact<S: Serializer>(
     impact: &v1::NodeImpact,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    /// The message serializes all fields except the paths, which are bytes.
+    /// The protobuf message serializes all its fields except the paths, which are bytes. This
+    /// wrapper adds the paths.
     #[derive(Serialize)]
     struct WithPaths<'a> {
         #[serde(flatten)]

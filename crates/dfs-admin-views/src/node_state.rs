@@ -1,4 +1,5 @@
-//! The state of a storage node: its name in the output, and what it means for the replicas on the node.
+//! The state of a storage node: its name in the output, and what it means for the replicas on the
+//! node.
 
 use dfs_proto::v1::NodeState;
 use serde::Serializer;

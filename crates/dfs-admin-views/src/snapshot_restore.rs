@@ -71,8 +71,8 @@ impl RestorePlan {
         }))
     }
 
-    /// Resolves the path, and checks all subvolumes above and below it. A restore removes files before
-    /// it creates any, so it must not start if it cannot finish.
+    /// Resolves the path, and checks all subvolumes above and below it. A restore removes files
+    /// before it creates any, so it must not start if it cannot finish.
     async fn validate(&self, dfs: &Connection) -> Result<RestoreEntry, CliError> {
         let entry = self.resolve(dfs).await?;
         for subvolume in subvolume::list(dfs).await? {
@@ -97,7 +97,9 @@ impl RestorePlan {
         Ok(entry)
     }
 
-    /// Looks up the root of a subvolume, which the snapshot must have, because it cannot be removed.
+    /// Looks up the root of `subvolume`, which lies at or below the restored path. Fails if the
+    /// snapshot has no such directory, because the restore would have to remove the subvolume, and
+    /// cannot.
     async fn resolve_subvolume(
         &self,
         dfs: &Connection,
@@ -128,7 +130,8 @@ impl RestorePlan {
         subvolume: &SubvolumeView,
         entry: &RestoreEntry,
     ) -> Result<(), CliError> {
-        // Far below the quota, no traversal is needed.
+        // If the current usage and the whole snapshot fit into the quota together, the restore fits
+        // too, and the trees need not be traversed.
         if !subvolume.is_over_quota(add(subvolume.usage, self.snapshot.usage)) {
             return Ok(());
         }

@@ -369,8 +369,9 @@ impl ClusterStatus {
         lines
     }
 
-    /// Points out that a cluster with one replica has the machines for more. That is no failed check,
-    /// because the administrator may want one replica, and the health would then never be `OK`.
+    /// Points out that a cluster with one replica has the machines for more. That is no failed
+    /// check, because the administrator may want one replica, and the health would then never be
+    /// `OK`.
     fn advise_more_replicas(&self) -> Option<String> {
         let alive = self
             .nodes

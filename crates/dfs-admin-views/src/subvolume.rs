@@ -68,14 +68,14 @@ pub struct SubvolumeView {
     pub metadata_limit_bytes: Option<u64>,
     /// Settings that override those of the enclosing subvolumes and of the cluster: `{replicas,
     /// write_once, trash_retention_ms, erasure, erasure_after_s, class, cold_class, cold_after_s,
-    /// expire_after_s, expiry_is_s3_rule}`. A setting that is `null` is inherited. `expire_after_s` is 0
-    /// if expiry is turned off.
+    /// expire_after_s, expiry_is_s3_rule}`. A setting that is `null` is inherited. `expire_after_s`
+    /// is 0 if expiry is turned off.
     #[serde(serialize_with = "serialize_policy")]
     pub policy: SubvolumePolicy,
     /// Whether its own policy or that of an enclosing subvolume makes files write-once.
     #[serde(skip)]
     pub effective_write_once: bool,
-    /// The mirror to it, the one from it, and its backups.
+    /// The mirror that the subvolume receives, the mirror that it sends, and its backups.
     pub mirrors: Vec<MirrorView>,
     /// Number of periodic snapshots that are kept.
     pub schedule: v1::SnapshotSchedule,

@@ -50,7 +50,8 @@ pub struct TrashEntryView {
     pub gid: u32,
     /// Whether the entry is a directory with everything in it.
     pub tree: bool,
-    /// Whether the entry holds uncommitted data that is not all of its file. The rest reads as zeros.
+    /// Whether the entry holds uncommitted data that covers only a part of its file. The rest of
+    /// the file reads as zeros.
     pub incomplete: bool,
     /// The nearest directories of the path when the entry was added, from the parent upwards.
     #[serde(skip)]
@@ -140,8 +141,9 @@ pub struct DirOwnership {
 }
 
 impl DirOwnership {
-    /// Collects the former directories of `entries`. If they disagree about a directory, it grants
-    /// only what all of them do.
+    /// Collects the former permissions of the directories above `entries`. If the entries record
+    /// different modes for a directory, the directory grants only the access that all of them
+    /// grant. If they record different owners, it becomes private to the caller.
     pub fn new(entries: &[TrashEntryView]) -> Self {
         let (uid, gid) = owner();
         let private = DirectoryPermissions {
@@ -185,13 +187,14 @@ pub fn destination_exists(path: &[u8]) -> CliError {
     .hint("use --to PATH to restore under another name, or rename the existing file")
 }
 
-/// Checks the existing directories of `parent`, which is the cluster path that contained `entry`. The cluster
-/// does the same when it restores the entry, but by then the missing directories would have been created,
-/// possibly behind the symbolic link of another user.
+/// Checks the existing directories on `parent`, the cluster path that contained `entry`. The
+/// cluster makes the same check when it restores the entry. By then, however, this client would
+/// have created the missing directories, possibly behind another user's symbolic link.
 ///
 /// # Errors
-/// A former directory of the entry has been replaced by one of another owner, or by something that is not a
-/// directory. Anyone can take a free name in a directory such as `/tmp`, and would receive the file.
+/// A former directory of the entry has been replaced by a directory of another owner, or by
+/// something that is not a directory. Anyone can take a free name in a directory such as `/tmp`,
+/// and would otherwise receive the restored file.
 async fn check_former_directories(
     dfs: &Connection,
     entry: &TrashEntryView,
@@ -243,8 +246,9 @@ async fn check_former_directories(
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
 ///
 /// # Errors
-/// The destination exists, has no parent or is in another subvolume, or the entry has expired. It is
-/// the original path, and a directory of another owner has replaced one of the former directories.
+/// The destination exists, has no parent or is in another subvolume, or the entry has expired. It
+/// is the original path, and a directory of another owner has replaced one of the former
+/// directories.
 pub async fn restore_one(
     dfs: &Connection,
     entry: &TrashEntryView,

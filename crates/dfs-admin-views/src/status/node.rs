@@ -26,8 +26,8 @@ pub struct StorageNodeStatus {
     pub rack: String,
     /// Storage class; `null` for a node of release 0.2.0.
     pub class: Option<StorageClass>,
-    /// The release that the node runs; `null` for release 0.3.0 or earlier, and until the leader has
-    /// received a heartbeat.
+    /// The release that the node runs; `null` for release 0.3.0 or earlier, and until the leader
+    /// has received a heartbeat.
     pub version: Option<String>,
     /// Liveness and admin state combined: `alive`, `suspect`, `dead`, `draining` or `maintenance`.
     #[serde(serialize_with = "serialize_state")]

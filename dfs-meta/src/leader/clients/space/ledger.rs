@@ -160,7 +160,7 @@ impl SessionGrants {
 }
 
 /// The sums of the grants of one session under one limit.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct GrantSums {
     held: u128,
     needed: u128,
@@ -177,6 +177,10 @@ struct LimitTotals {
     /// The sessions whose grants are not empty.
     holders: BTreeMap<SessionId, GrantSums>,
     starved_until: Option<Instant>,
+    /// The part of `promised` that belongs to mutations in progress. The ledger has no other record
+    /// of these mutations, so `check_invariants` could not recompute `promised` without this field.
+    #[cfg(debug_assertions)]
+    growing: u128,
 }
 
 fn saturate(amount: u128) -> u64 {
@@ -252,6 +256,8 @@ impl SpaceLedger {
             examined_holders: 0,
         };
         self.sessions.insert(session, reported);
+        #[cfg(debug_assertions)]
+        self.check_invariants();
         true
     }
 
@@ -322,6 +328,8 @@ impl SpaceLedger {
             needed: needed.min(held),
         };
         self.add(session, pool, grant);
+        #[cfg(debug_assertions)]
+        self.check_invariants();
         GrantDecision {
             limit,
             is_scarce: slack < pool.slack_max(),
@@ -365,7 +373,11 @@ impl SpaceLedger {
                 sums.needed += u128::from(grant.needed);
             }
         }
-        known.grants.insert(pool, grant);
+        let replaced = known.grants.insert(pool, grant);
+        debug_assert!(
+            replaced.is_none(),
+            "a replaced grant would stay in the totals"
+        );
     }
 
     fn subtract(&mut self, session: SessionId, grant: &Grant) {
@@ -554,19 +566,33 @@ impl SpaceLedger {
             uncovered.push((free.limit, amount - covered));
         }
         for ((_, amount), (limit, rest)) in growth.iter().zip(&uncovered) {
-            self.totals.entry(*limit).or_default().promised += u128::from(*rest);
+            let totals = self.totals.entry(*limit).or_default();
+            totals.promised += u128::from(*rest);
+            #[cfg(debug_assertions)]
+            {
+                totals.growing += u128::from(*rest);
+            }
             if let Some(own) = owner.and_then(|session| self.sessions.get_mut(&session)) {
                 *own.spent.entry(*limit).or_default() += amount - rest;
             }
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
         Ok(uncovered)
     }
 
     /// Records that a mutation has been applied or has failed.
     pub(super) fn end_growth(&mut self, uncovered: &[(SpaceLimit, u64)]) {
         for (limit, amount) in uncovered {
-            self.totals.entry(*limit).or_default().promised -= u128::from(*amount);
+            let totals = self.totals.entry(*limit).or_default();
+            totals.promised -= u128::from(*amount);
+            #[cfg(debug_assertions)]
+            {
+                totals.growing -= u128::from(*amount);
+            }
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
     }
 
     /// Ends the grants of `session`.
@@ -575,6 +601,8 @@ impl SpaceLedger {
         for grant in ended.iter().flat_map(|known| known.grants.values()) {
             self.subtract(session, grant);
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
     }
 
     /// Ends the grants of the sessions for which `exists` does not hold.
@@ -588,6 +616,62 @@ impl SpaceLedger {
                 || totals.grants > 0
                 || totals.starved_until.is_some_and(|until| now < until)
         });
+        #[cfg(debug_assertions)]
+        self.check_invariants();
+    }
+
+    /// Recomputes the totals of every limit from the grants, and panics if `totals` differs.
+    ///
+    /// Every change calls this function, so it skips a large ledger.
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self) {
+        const CHECKED_ENTRIES_MAX: usize = 64;
+        let grant_counts = self.sessions.values().map(|known| known.grants.len());
+        if self.sessions.len() + self.totals.len() > CHECKED_ENTRIES_MAX
+            || grant_counts.sum::<usize>() > CHECKED_ENTRIES_MAX
+        {
+            return;
+        }
+
+        let mut recomputed: BTreeMap<SpaceLimit, LimitTotals> = BTreeMap::new();
+        for (session, known) in &self.sessions {
+            for grant in known.grants.values() {
+                assert!(
+                    grant.needed <= grant.held,
+                    "session {session} must hold the space that it needs"
+                );
+                for limit in &grant.limits {
+                    let expected = recomputed.entry(*limit).or_default();
+                    expected.promised += u128::from(grant.held);
+                    expected.grants += 1;
+                    if grant.held > 0 {
+                        let sums = expected.holders.entry(*session).or_default();
+                        sums.held += u128::from(grant.held);
+                        sums.needed += u128::from(grant.needed);
+                    }
+                }
+            }
+        }
+        for (limit, totals) in &self.totals {
+            let expected = recomputed.remove(limit).unwrap_or_default();
+            assert_eq!(
+                totals.promised,
+                expected.promised + totals.growing,
+                "{limit:?}: `promised` must equal the grants plus the growth in progress"
+            );
+            assert_eq!(
+                totals.grants, expected.grants,
+                "{limit:?}: `grants` must count the grants"
+            );
+            assert_eq!(
+                totals.holders, expected.holders,
+                "{limit:?}: `holders` must have the sums of each session's grants"
+            );
+        }
+        assert!(
+            recomputed.is_empty(),
+            "every limit of a grant must have totals"
+        );
     }
 }
 
@@ -872,5 +956,15 @@ mod tests {
                 .begin_report(SessionId(1), 0, &none, fixture.now)
         );
         assert!(fixture.ledger.has_holders(QUOTA));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "`promised` must equal the grants plus the growth in progress")]
+    fn grant_that_leaks_into_the_totals_is_detected() {
+        let mut fixture = Fixture::new(QUOTA, 1000);
+        fixture.report(1, account(0, 0, 100));
+        fixture.ledger.sessions.clear();
+        fixture.report(2, account(0, 0, 100));
     }
 }

@@ -378,7 +378,9 @@ impl LeaseTable {
         keys: impl IntoIterator<Item = LeaseKey>,
     ) {
         for key in keys {
-            if self.by_key.remove(&(key, id)) {
+            let was_indexed = self.by_key.remove(&(key, id));
+            debug_assert!(was_indexed, "every lease must be in `by_key`");
+            if was_indexed {
                 self.accounts.entry(credential).or_default().remove_lease();
             }
             match key {
@@ -483,6 +485,68 @@ impl LeaseTable {
         for session in self.exclusive.sessions().collect::<Vec<_>>() {
             self.advance_exclusive_recall(session, now);
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
+    }
+
+    /// Recomputes the indexes and the lease counts from the holders, and panics if the recorded
+    /// values differ. A lease that is missing from `by_key` would never be recalled, so its holder
+    /// would go on using stale metadata.
+    ///
+    /// Every tick calls this function while requests wait for the table, so it skips a large table.
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self) {
+        const CHECKED_ENTRIES_MAX: usize = 1024;
+        let entries: usize = self.holders.values().map(Holder::entry_count).sum();
+        if entries + self.holders.len() + self.exclusive.lease_count() > CHECKED_ENTRIES_MAX {
+            return;
+        }
+
+        let mut by_key = BTreeSet::new();
+        let mut lease_counts: BTreeMap<CredentialId, usize> = BTreeMap::new();
+        for (id, holder) in &self.holders {
+            holder.check_invariants();
+            let owner = holder.owner();
+            assert!(
+                holder.is_retired() || self.by_session.get(&owner.session) == Some(id),
+                "{id:?} must be retired, or be the newest holder of its session"
+            );
+            by_key.extend(holder.keys().map(|key| (key, *id)));
+            *lease_counts.entry(owner.credential).or_default() += holder.lease_count();
+        }
+        assert_eq!(
+            self.by_key, by_key,
+            "`by_key` must list exactly the leases of the holders"
+        );
+        for (session, id) in &self.by_session {
+            assert_eq!(
+                self.session_of(*id),
+                Some(*session),
+                "`by_session` must map each session to one of its own holders"
+            );
+        }
+        for credential in lease_counts.keys().chain(self.accounts.keys()) {
+            assert_eq!(
+                self.accounts
+                    .get(credential)
+                    .map_or(0, CredentialAccount::leases),
+                lease_counts.get(credential).copied().unwrap_or(0),
+                "the account of {credential:?} must count the leases of its holders"
+            );
+        }
+        let mut children = BTreeSet::new();
+        for (ino, parent) in &self.parents {
+            assert!(
+                self.is_leased(LeaseKey::Inode(*ino)),
+                "inode {ino} must leave `parents` with its last lease"
+            );
+            children.insert((*parent, *ino));
+        }
+        assert_eq!(
+            self.children, children,
+            "`children` must be the inverse of `parents`"
+        );
+        self.exclusive.check_invariants();
     }
 
     /// Divides the table among the restricted credentials and the other holders, and the share of

@@ -144,6 +144,10 @@ impl ExclusiveTracker {
         (dir, subvolume): (InodeId, SubvolumeId),
         mode: ExclusiveMode,
     ) {
+        debug_assert!(
+            self.owner(dir).is_none_or(|(owner, _)| owner == session),
+            "only one session may have directory {dir} exclusively"
+        );
         let tenure = self.tenure(session, mode);
         tenure.dirs.insert(dir);
         let greatest = tenure.subvolumes.entry(subvolume).or_insert(mode);
@@ -405,5 +409,39 @@ impl ExclusiveTracker {
     pub(super) fn expire(&mut self, has_session: impl Fn(SessionId) -> bool, now: Duration) {
         self.names.retain_sessions(has_session);
         self.cooling.retain(|_, until| now < *until);
+    }
+
+    /// Panics unless `leases`, `inherited` and `writing_behind` agree with `tenures`.
+    #[cfg(debug_assertions)]
+    pub(super) fn check_invariants(&self) {
+        let mut dir_count = 0;
+        for (session, tenure) in &self.tenures {
+            dir_count += tenure.dirs.len();
+            for dir in &tenure.dirs {
+                assert_eq!(
+                    self.leases.get(dir).map(|lease| lease.session),
+                    Some(*session),
+                    "directory {dir} must be leased to the session whose tenure lists it"
+                );
+            }
+        }
+        assert_eq!(
+            self.leases.len(),
+            dir_count,
+            "every exclusive lease must belong to a tenure"
+        );
+        for lease in self.leases.values() {
+            assert!(
+                lease.mode != ExclusiveMode::WriteBehind
+                    || self.writing_behind.contains(&lease.session),
+                "the session of {lease:?} must be in `writing_behind`"
+            );
+        }
+        for session in self.inherited.keys().chain(&self.writing_behind) {
+            assert!(
+                self.tenures.contains_key(session),
+                "session {session} must leave `inherited` and `writing_behind` when its tenure ends"
+            );
+        }
     }
 }

@@ -364,6 +364,34 @@ impl Holder {
             last_delayed: self.last_delayed,
         }
     }
+
+    /// Returns the number of entries that [`Self::check_invariants`] visits.
+    #[cfg(debug_assertions)]
+    pub(super) fn entry_count(&self) -> usize {
+        self.leases.len() + self.ending.len()
+    }
+
+    /// Panics unless `active` and `ending` agree with `leases`. `ending` may have further entries,
+    /// for leases that have been released or granted again.
+    #[cfg(debug_assertions)]
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            self.ending.iter().is_sorted_by_key(|(until, _)| *until),
+            "`ending` must be sorted by time, because `expire` only looks at its front"
+        );
+        let ending: std::collections::BTreeSet<_> = self.ending.iter().copied().collect();
+        let mut active = 0;
+        for (key, state) in &self.leases {
+            match *state {
+                LeaseState::Active { .. } => active += 1,
+                LeaseState::Ending { until, .. } => assert!(
+                    ending.contains(&(until, *key)),
+                    "{key:?} must be in `ending`, or it would never expire"
+                ),
+            }
+        }
+        assert_eq!(self.active, active, "`active` must count the active leases");
+    }
 }
 
 /// Shrinks a queue that is mostly empty. The limits of a credential count queue entries, not

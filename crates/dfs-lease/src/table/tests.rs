@@ -634,3 +634,14 @@ fn names_of_a_client_that_ignores_recalls_are_bounded() {
     }
     assert_eq!(granted, 2 * LOCAL_RESERVATIONS_MAX);
 }
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "`by_key` must list exactly the leases of the holders")]
+fn lease_that_would_never_be_recalled_is_detected() {
+    let mut table = table();
+    let id = active_holder(&mut table, 1, START);
+    assert!(lease(&mut table, id, DIR, START));
+    table.by_key.clear();
+    table.tick(|_| true, START);
+}

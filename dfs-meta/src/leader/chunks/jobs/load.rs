@@ -334,6 +334,40 @@ impl LoadTable {
         source.byte_limit = Some(halved.max(copy.length.into()));
     }
 
+    /// Panics unless the job counts equal those of `recomputed`, a new table to which all jobs in
+    /// progress have been added, and the number of disks equals the sum over the nodes.
+    #[cfg(debug_assertions)]
+    pub(super) fn check_invariants(&self, recomputed: &Self) {
+        let counts = |load: NodeJobs| {
+            let chunks = (load.sends, load.receives, load.rebuilt);
+            (
+                chunks,
+                [load.trims, load.compactions, load.rebuilds, load.encodings],
+            )
+        };
+        for node in self.nodes.keys().chain(recomputed.nodes.keys()) {
+            assert_eq!(
+                counts(self.node(*node)),
+                counts(recomputed.node(*node)),
+                "the load of node {node} must equal the sum of its jobs"
+            );
+        }
+        assert_eq!(
+            self.sources, recomputed.sources,
+            "`sources` must count the nodes with copies to send"
+        );
+        assert_eq!(
+            self.rebuilds, recomputed.rebuilds,
+            "`rebuilds` must count the rebuilds in progress"
+        );
+        let disks = self.nodes.values().map(|load| u64::from(load.disks.total));
+        assert_eq!(
+            self.disks,
+            disks.sum::<u64>(),
+            "`disks` must count the disks of all nodes"
+        );
+    }
+
     fn node(&self, node: NodeId) -> NodeJobs {
         self.nodes.get(&node).copied().unwrap_or_default()
     }

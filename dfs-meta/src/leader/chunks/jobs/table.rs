@@ -383,6 +383,7 @@ impl JobTable {
             self.queued.remove(&(node, chunk));
             match self.jobs.get_mut(&chunk) {
                 Some(job) if is_needed(chunk, &job.spec) => {
+                    debug_assert_eq!(job.state, JobState::Queued, "only queued jobs are issued");
                     job.state = JobState::Running;
                     job.since = now;
                     issued.push(job.clone());
@@ -411,6 +412,15 @@ impl JobTable {
     /// from the job's only in what the verification needs.
     pub(crate) fn begin_verification(&mut self, chunk: ChunkId, spec: JobSpec, now: Instant) {
         if let Some(job) = self.jobs.get_mut(&chunk) {
+            debug_assert_eq!(
+                job.state,
+                JobState::Committing,
+                "only a job with an accepted result is verified"
+            );
+            debug_assert!(
+                spec.kind() == job.spec.kind() && spec.derivers().eq(job.spec.derivers()),
+                "the indexes rely on a job keeping its kind, its writer and its verifier"
+            );
             self.queued
                 .extend(spec.runners().iter().map(|node| (*node, chunk)));
             job.spec = spec;
@@ -494,6 +504,8 @@ impl JobTable {
             self.finish(chunk, id, outcome, now);
         }
         self.backoffs.expire(now);
+        #[cfg(debug_assertions)]
+        self.check_invariants();
     }
 
     /// Clears the copy backoffs of `chunks`, or of all chunks if the slice is empty. Returns the
@@ -761,6 +773,71 @@ impl JobTable {
             // A trim fails only by timing out, which is delay enough.
             JobSpec::Trim(_) => {}
         }
+    }
+
+    /// Recomputes the indexes and the loads of the nodes from `jobs`, and panics if the recorded
+    /// values differ.
+    ///
+    /// Every tick calls this function with the table locked, so it skips a large table.
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self) {
+        const CHECKED_JOBS_MAX: usize = 256;
+        if self.jobs.len() > CHECKED_JOBS_MAX {
+            return;
+        }
+
+        let mut by_kind: [BTreeSet<ChunkId>; JobKind::COUNT] = Default::default();
+        let mut queued = BTreeSet::new();
+        let mut verifications = BTreeSet::new();
+        let mut derivations = BTreeSet::new();
+        let mut claimed = BTreeMap::new();
+        let mut loads = LoadTable::new(&self.settings);
+        for (&chunk, job) in &self.jobs {
+            assert_eq!(job.chunk, chunk, "a job must be stored under its chunk");
+            by_kind[job.spec.kind() as usize].insert(chunk);
+            let runners = job.spec.runners().iter().map(|node| (*node, chunk));
+            if job.spec.kind() == JobKind::Trim {
+                verifications.extend(runners);
+            } else if job.state == JobState::Queued {
+                queued.extend(runners);
+            }
+            derivations.extend(job.spec.derivers().map(|node| (node, chunk)));
+            if let Some(stripe_job) = job.spec.as_stripe() {
+                for member in &stripe_job.stripe.members {
+                    let earlier = claimed.insert(member.id, chunk);
+                    assert!(
+                        earlier.is_none_or(|key| key == chunk)
+                            && !self.jobs.contains_key(&member.id),
+                        "chunk {} must have no other job while a stripe job claims it",
+                        member.id
+                    );
+                }
+            }
+            loads.add(&job.spec, job.since);
+        }
+        for (of_kind, chunks) in self.kinds.iter().zip(by_kind) {
+            assert_eq!(
+                of_kind.chunks, chunks,
+                "`kinds` must list exactly the jobs of each kind"
+            );
+        }
+        assert_eq!(
+            self.queued, queued,
+            "`queued` must list exactly the queued jobs"
+        );
+        assert!(
+            self.unverified.is_subset(&verifications),
+            "`unverified` must list only the verifiers of trims in progress"
+        );
+        assert_eq!(
+            self.derivations, derivations,
+            "`derivations` must list exactly the writers and verifiers of jobs"
+        );
+        assert_eq!(
+            self.claimed, claimed,
+            "`claimed` must list exactly the members of stripe jobs"
+        );
+        self.loads.check_invariants(&loads);
     }
 }
 

@@ -239,3 +239,13 @@ fn streams_of_a_large_cluster_are_not_limited_by_default() {
     }
     assert_eq!(table.streams_per_source(12), 48);
 }
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "must equal the sum of its jobs")]
+fn load_without_a_job_is_detected() {
+    let now = Instant::now();
+    let mut table = table_with_trim(now);
+    table.loads.add(&JobSpec::Repair(copy()), now);
+    table.expire(now, |_| Some(NodeState::Alive));
+}

@@ -103,6 +103,8 @@ impl<S: Clone + PartialEq> RangeMap<S> {
             mapping.length += previous.length;
         }
         self.put(start, mapping);
+        #[cfg(debug_assertions)]
+        self.check_invariants();
     }
 
     pub(crate) fn remove(&mut self, range: Range<u64>) {
@@ -123,6 +125,8 @@ impl<S: Clone + PartialEq> RangeMap<S> {
         while let Some((&start, _)) = self.ranges.range(range.clone()).next() {
             on_removed(self.take(start));
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
     }
 
     fn split_at(&mut self, at: u64) {
@@ -145,7 +149,11 @@ impl<S: Clone + PartialEq> RangeMap<S> {
     fn put(&mut self, start: u64, mapping: Mapping<S>) {
         self.bytes += mapping.length;
         self.blocks += blocks_spanned(start..start + mapping.length);
-        self.ranges.insert(start, mapping);
+        let replaced = self.ranges.insert(start, mapping);
+        debug_assert!(
+            replaced.is_none(),
+            "a replaced range would stay in the totals"
+        );
     }
 
     fn take(&mut self, start: u64) -> Mapping<S> {
@@ -153,6 +161,44 @@ impl<S: Clone + PartialEq> RangeMap<S> {
         self.bytes -= mapping.length;
         self.blocks -= blocks_spanned(start..start + mapping.length);
         mapping
+    }
+
+    /// Panics unless the ranges satisfy the module's invariant, and `bytes` and `blocks` are their
+    /// totals.
+    ///
+    /// Every change calls this function, so it skips a large map.
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self) {
+        const CHECKED_RANGES_MAX: usize = 32;
+        if self.ranges.len() > CHECKED_RANGES_MAX {
+            return;
+        }
+
+        let mut bytes = 0;
+        let mut blocks = 0;
+        let mut previous: Option<(u64, &Mapping<S>)> = None;
+        for (start, mapping) in self.iter() {
+            assert!(mapping.length > 0, "the range at {start} must not be empty");
+            if let Some((previous_end, previous)) = previous {
+                assert!(
+                    previous_end <= start,
+                    "the range at {start} must not overlap the previous one"
+                );
+                assert!(
+                    previous_end < start || !previous.is_continued_by(mapping),
+                    "the range at {start} must be merged with the range that it continues"
+                );
+            }
+            let end = start + mapping.length;
+            bytes += mapping.length;
+            blocks += blocks_spanned(start..end);
+            previous = Some((end, mapping));
+        }
+        assert_eq!(
+            (self.bytes, self.blocks),
+            (bytes, blocks),
+            "`bytes` and `blocks` must be the totals of the ranges"
+        );
     }
 }
 
@@ -193,5 +239,21 @@ mod tests {
             let runs = model.chunk_by(|a, b| a.map(|(source, at)| (source, at + 1)) == *b);
             prop_assert_eq!(map.len(), runs.filter(|run| run[0].is_some()).count());
         }
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "the range at 5 must not overlap the previous one")]
+    fn overlap_is_detected() {
+        let mut map = RangeMap::default();
+        for start in [0, 5] {
+            let mapping = Mapping {
+                source: (),
+                offset: 0,
+                length: 10,
+            };
+            map.put(start, mapping);
+        }
+        map.remove(20..30);
     }
 }

@@ -1,7 +1,11 @@
 //! Edits the extents of a file and collects the resulting reference count changes.
 //!
-//! The editor changes only the tables and allocates ids, so the caller can roll back a failed
-//! commit. Each operation costs O(log n) per extent that it changes.
+//! The editor changes only the tables and allocates ids, so the caller can roll back a failed commit.
+//! Each operation costs O(log n) per extent that it changes.
+//!
+//! The extents of a file are disjoint, merged and within its size, and [`FileContent`] has their
+//! totals. `test_support::check` verifies this by reading all extents. The assertions here cover
+//! only what needs no further read of the tables.
 
 use std::ops::Range;
 
@@ -56,7 +60,15 @@ impl<'a> ContentEditor<'a> {
 
     /// Returns the new summary of the content, and the changes of the references.
     pub(crate) fn finish(self) -> (FileContent, RefcountChanges) {
-        (self.content, self.changes)
+        let content = self.content;
+        debug_assert!(
+            content.extents <= content.allocated_bytes
+                && content.allocated_bytes <= content.size
+                && (content.extents == 0) == (content.allocated_bytes == 0),
+            "the totals of file {} must describe disjoint extents within its size: {content:?}",
+            self.ino
+        );
+        (content, self.changes)
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -193,6 +205,7 @@ impl<'a> ContentEditor<'a> {
     }
 
     fn insert(&mut self, extent: FileExtent) {
+        debug_assert!(extent.length > 0, "an extent must not be empty");
         if self.content.map() == ExtentMapId::NONE {
             self.content.map_id = self.state.namespace_mut().allocate_extent_map().0;
         }
@@ -234,6 +247,10 @@ struct BlockSpan {
 
 impl BlockSpan {
     fn add(&mut self, bytes: Range<u64>) {
+        debug_assert!(
+            self.end <= bytes.start,
+            "the extents of a file must be ascending and disjoint"
+        );
         let first = bytes.start / FILE_BLOCK_BYTES;
         if self.count == 0 && !bytes.start.is_multiple_of(FILE_BLOCK_BYTES) {
             self.partial_first = Some(first);

@@ -5,8 +5,12 @@
 //! An underflow proves that the counts are wrong, so a count of zero no longer proves that a chunk
 //! is unused. The first underflow therefore records an event and halts garbage collection: chunk
 //! records outlive their last reference, and commands that would delete data are rejected. Reads,
-//! writes and repair continue. The halt is part of the replicated state, and only an offline
-//! restore or rescue of the metadata, which recomputes the counts, lifts it.
+//! writes and repair continue. The halt is part of the replicated state, and only a restore or
+//! rescue, which recomputes the counts, lifts it.
+//!
+//! An underflow is not an assertion, because a panic would stop every metadata node at the same log
+//! entry. Tests find wrong counts with `test_support::check`, which recomputes them from the
+//! extents and also reports a halt.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -206,6 +206,8 @@ impl<W> IoScheduler<W> {
                 return Ok((job, running));
             }
         }
+        #[cfg(debug_assertions)]
+        self.check_invariants(next_change);
         Err(next_change)
     }
 
@@ -260,6 +262,29 @@ impl<W> IoScheduler<W> {
             let grace_end = jobs.idle_since.map_or(now, |since| since + grace);
             (jobs.len() == 0).then(|| start.max(grace_end))
         })
+    }
+
+    /// Panics if the queue has stalled, or if its counters are out of range. It applies when no
+    /// further job may start, and `next_change` is the time that [`Self::start_next`] then returns.
+    ///
+    /// The limits of a hard disk are not invariants: jobs that have started before
+    /// [`Self::set_kind`] may exceed them.
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self, next_change: Option<Instant>) {
+        let running = [SMALL_LANE, LARGE_LANE].map(|lane| self.running(lane));
+        let is_empty = self.classes.iter().all(|jobs| jobs.len() == 0);
+        assert!(
+            is_empty || running != [0, 0] || next_change.is_some(),
+            "a waiting job must wait for a running job or a timer, or it would never start"
+        );
+        assert!(
+            running.iter().all(|count| *count <= SSD_JOBS_MAX),
+            "no lane may run more than {SSD_JOBS_MAX} jobs: {running:?}"
+        );
+        assert!(
+            self.service <= self.busy,
+            "a job must not be charged for more than the disk's busy time"
+        );
     }
 }
 

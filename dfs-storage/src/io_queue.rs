@@ -1,8 +1,10 @@
-//! The queue of a disk, which runs its blocking I/O in the order that `scheduler` chooses.
+//! The I/O queue of one disk. Callers submit blocking disk work as jobs, and the queue runs them on
+//! tokio's blocking threads in the order that `scheduler` chooses.
 //!
-//! A call to a hung disk may never return, and would occupy the queue even after the disk is back.
-//! Each job therefore has an `IoSlot` that can be revoked: the caller receives an error, the slot is
-//! freed, and the job's result is discarded.
+//! A system call on a hung disk may never return. Its job would then count as running forever, and
+//! block the queue even after the disk is back. Each running job therefore has an `IoSlot` that can
+//! be revoked: the caller receives an error, the next job may start, and the result of the hung job
+//! is discarded if it ever arrives.
 
 mod disk_kind;
 mod scheduler;
@@ -30,7 +32,8 @@ const UTILIZATION_SPAN: Duration = Duration::from_secs(2);
 /// The reason that a job produced no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IoQueueError {
-    /// The job's volume went offline, or its time has run out. The outcome of the job is unknown.
+    /// The job's volume went offline, or the job exceeded its time limit. The job may still take
+    /// effect.
     #[error("the disk stopped responding and was taken offline")]
     Abandoned,
     /// The job panicked.
@@ -64,14 +67,15 @@ pub(crate) struct IoQueue(Arc<Mutex<QueueState>>);
 #[derive(Debug)]
 struct QueueState {
     scheduler: IoScheduler<oneshot::Sender<IoPermit>>,
-    /// When a timer will ask the scheduler again.
+    /// When the earliest pending timer fires and calls the scheduler again.
     timer: Option<Instant>,
-    /// The time and the busy time at which `busy_percent` was computed.
+    /// When `busy_percent` was last computed, and the disk's total busy time at that moment.
     sample: (Instant, Duration),
     busy_percent: u32,
 }
 
-/// The right to run one job. Dropping it starts the next.
+/// The right to run one job. Dropping the permit tells the scheduler that the job has ended, so
+/// that the next job can start.
 #[derive(Debug)]
 struct IoPermit {
     queue: IoQueue,
@@ -179,7 +183,7 @@ impl IoQueue {
         self.0.lock().scheduler.busy_time(Instant::now())
     }
 
-    /// Returns the state for a heartbeat.
+    /// Returns the disk's utilization and queue length, which the node reports in its heartbeats.
     pub(crate) fn load(&self) -> DiskLoad {
         let state = &mut *self.0.lock();
         let now = Instant::now();
@@ -220,10 +224,12 @@ impl IoQueue {
         drop(state);
         for (waiter, job) in started {
             let queue = self.clone();
-            // If the caller was cancelled just now, the permit is dropped, which needs the lock.
+            // If the caller has been cancelled since the check above, `send` fails and the permit
+            // is dropped here. `IoPermit::drop` locks the state, so the lock must be released
+            // first.
             let _ = waiter.send(IoPermit { queue, job });
         }
-        // Without a runtime, the process is exiting.
+        // There is no runtime only while the process is exiting, and then no timer is needed.
         if let Some((at, runtime)) = timer.and_then(|at| Some((at, Handle::try_current().ok()?))) {
             let queue = self.clone();
             runtime.spawn(async move {
@@ -233,8 +239,8 @@ impl IoQueue {
         }
     }
 
-    /// Runs `work` in the caller's span, when it is its turn. A job that has started runs to
-    /// completion even if the caller is cancelled.
+    /// Queues `work` as a job, and runs it in the caller's tracing span when the scheduler starts
+    /// it. A job that has started runs to completion even if the caller is cancelled.
     ///
     /// # Errors
     /// See [`IoQueueError`].
@@ -247,8 +253,8 @@ impl IoQueue {
         self.run_within(None, class, size, work).await
     }
 
-    /// Like [`Self::run`], but abandons the job when it has run for `limit`. It may still have its
-    /// effect at any later time.
+    /// Like [`Self::run`], but abandons the job once it has run for `limit`. The thread cannot be
+    /// interrupted, so an abandoned job may still take effect at any later time.
     pub(crate) async fn run_within<T: Send + 'static>(
         &self,
         limit: Option<Duration>,
@@ -261,7 +267,8 @@ impl IoQueue {
         Ok(*output.downcast().expect("the work returns a T"))
     }
 
-    /// Not generic, so that it is compiled once and not for each of some sixty kinds of jobs.
+    /// Implements [`Self::run_within`]. This function is not generic, so that it is compiled once
+    /// instead of once for each caller's closure type.
     async fn run_erased(
         &self,
         limit: Option<Duration>,
@@ -287,7 +294,8 @@ impl IoQueue {
             span.in_scope(work)
         });
         let done = tokio::select! {
-            // Checked first: a simultaneous result comes from a volume that is now offline.
+            // Check for abandonment first. If the result is ready too, it comes from a volume that
+            // has been taken offline, and must be discarded.
             biased;
             () = abandoned.cancelled() => return Err(IoQueueError::Abandoned),
             done = task => done,

@@ -1,11 +1,12 @@
-//! Tells hard disks from flash.
+//! Detects from sysfs whether a volume is on a hard disk or on flash. The I/O scheduler orders the
+//! jobs of the two kinds differently.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
 /// Maximum number of layers between a file system and its disks, such as LUKS on LVM on RAID.
 const LAYERS_MAX: u32 = 8;
 
-/// What a disk is good at, which decides how its I/O is ordered.
+/// The kind of a disk, which determines how its I/O is scheduled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum DiskKind {
     /// Flash, which is fastest with many concurrent requests
@@ -16,7 +17,8 @@ pub enum DiskKind {
 
 impl DiskKind {
     /// Returns the kind of the disk that holds `path`, according to sysfs. A file system without a
-    /// block device of its own, such as ZFS or Btrfs, counts as flash. Blocks.
+    /// block device of its own, such as ZFS or Btrfs, counts as flash. This function does blocking
+    /// I/O.
     pub(crate) fn detect(path: &Path) -> Self {
         match file_rotates(Path::new("/sys"), path, LAYERS_MAX) {
             Some(true) => Self::Hdd,
@@ -25,7 +27,8 @@ impl DiskKind {
     }
 }
 
-/// Returns `None` if `path` is on no block device.
+/// Returns whether the block device that holds `path` is a hard disk, or `None` if `path` is not on
+/// a block device. At most `layers` stacked devices are followed.
 fn file_rotates(sysfs: &Path, path: &Path, layers: u32) -> Option<bool> {
     let number = fs::metadata(path).ok()?.dev();
     let name = format!("{}:{}", libc::major(number), libc::minor(number));
@@ -39,7 +42,8 @@ fn device_rotates(sysfs: &Path, link: &Path, layers: u32) -> Option<bool> {
         device.pop();
     }
     let attribute = |name| fs::read_to_string(device.join(name)).unwrap_or_default();
-    // Hypervisors leave the flag at its default of 1, although most virtual disks are on flash.
+    // Hypervisors leave `queue/rotational` at its default of 1, although most virtual disks are on
+    // flash.
     let name = device.file_name()?.to_str()?;
     let is_virtual = name.starts_with("vd")
         || name.starts_with("xvd")
@@ -47,7 +51,8 @@ fn device_rotates(sysfs: &Path, link: &Path, layers: u32) -> Option<bool> {
     if is_virtual || attribute("queue/rotational").trim() != "1" {
         return Some(false);
     }
-    // Loop, RAID and mapped devices inherit the flag, also from a virtual disk.
+    // Loop, RAID and device-mapper devices inherit `queue/rotational` from the devices below them,
+    // even from a virtual disk whose flag is wrong. The underlying devices therefore decide.
     let backing_file = attribute("loop/backing_file");
     let members = fs::read_dir(device.join("slaves")).into_iter().flatten();
     let below = members

@@ -1,15 +1,19 @@
-//! Decides which job a disk serves next. Pure: the caller passes the time.
+//! Decides which waiting job a disk serves next. The scheduler does no I/O and reads no clock: the
+//! caller passes the time.
 //!
-//! A job starts if its lane has room, and if either of these holds:
+//! Each job has a priority class, and waits in a *lane*, which is a queue with its own limit on
+//! concurrent jobs. A job starts if its lane is below that limit, and if either of these conditions
+//! holds:
 //!
-//! - No higher class is using the disk. The class then has all of it.
-//! - The class is below its guaranteed share of the disk's time. The job then overtakes those of
-//!   the higher classes, or they could starve it.
+//! - No higher class is using the disk. The job's class may then use the whole disk.
+//! - The job's class is below its guaranteed share of the disk's time. The job then overtakes the
+//!   jobs of higher classes, which could otherwise starve its class.
 //!
-//! Flash has one lane. A hard disk has a second one for large jobs, which run one at a time, because
-//! the head would otherwise move back and forth between them. For the same reason, no small job starts
-//! during a large one: each of its writes and syncs would wait behind a new batch of reads, and it would
-//! take seconds. When both kinds are waiting, the lanes take turns.
+//! Flash has one lane. A hard disk has a second lane for large jobs, which run one at a time,
+//! because the head would otherwise seek back and forth between them. For the same reason, no small
+//! job starts while a large job is running: each write and sync of the large job would wait behind
+//! a new batch of small reads, and the large job would take seconds. When small and large jobs are
+//! both waiting, the lanes take turns.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -19,31 +23,34 @@ use tokio::time::Instant;
 
 use super::DiskKind;
 
-/// All classes, from the highest to the lowest. The position of each is its number.
+/// All classes, from the highest priority to the lowest. The index of a class equals its protobuf
+/// number.
 pub(crate) const IO_CLASSES: [IoClass; 4] = [
     IoClass::Client,
     IoClass::UrgentRepair,
     IoClass::Repair,
     IoClass::Background,
 ];
-/// The only lane of flash.
+/// The lane for the small jobs of a hard disk, and for all jobs on flash.
 const SMALL_LANE: usize = 0;
 const LARGE_LANE: usize = 1;
-/// Concurrent jobs on flash. Most of them are usually blocked in fsync.
+/// Maximum number of concurrent jobs on flash. Most of these jobs are usually blocked in fsync.
 const SSD_JOBS_MAX: usize = 32;
-/// Number of concurrent jobs that saturates flash. Shares refer to it.
+/// Number of concurrent jobs that saturates flash. A guaranteed share is a fraction of this number.
 const SSD_PARALLELISM: f64 = 8.0;
-/// Concurrent small jobs on a hard disk, which sorts them to shorten its seeks.
+/// Maximum number of concurrent small jobs on a hard disk, which reorders their requests to shorten
+/// its seeks.
 const HDD_SMALL_JOBS_MAX: usize = 8;
-/// How long a hard disk is kept for a class after its last job. A client sends its next request only
-/// when it has the response. If a lower class could start in each such gap, every read of 4 KiB would
-/// wait for the transfer of a whole chunk.
+/// How long a hard disk stays reserved for a class after the last job of that class has ended. A
+/// client sends its next request only when it has the previous response. If a lower class could
+/// start in each such gap, every read of 4 KiB would wait for the transfer of a whole chunk.
 const HDD_GRACE: Duration = Duration::from_millis(20);
-/// The same against background work, which can wait for real idleness. A reader of several disks leaves
-/// longer gaps on each, while it waits for the others.
+/// Replaces [`HDD_GRACE`] for background jobs, which can wait until the disk is really idle. A
+/// client that reads from several disks leaves longer gaps on each disk while it waits for the
+/// other disks.
 const HDD_BACKGROUND_GRACE: Duration = Duration::from_millis(250);
-/// Maximum time that a class pays for one job, so that a long scan does not stop the class until its
-/// other jobs have timed out.
+/// Maximum time for which one job uses up the guaranteed share of its class. Without this limit, a
+/// long scan on a busy disk would pause its class until the other jobs of the class had timed out.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the fraction of a disk's time that `class` gets while higher classes need all of it.
@@ -60,12 +67,13 @@ fn guaranteed_share(class: IoClass) -> f64 {
 /// How a job uses a hard disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum IoSize {
-    /// Its time is dominated by seeks.
+    /// The job's duration is dominated by seeks.
     Small,
-    /// It transfers much of a chunk file.
+    /// The job transfers a large part of a chunk file.
     Large,
-    /// It commits such files. It runs alone like a large job, but before those that are waiting, so
-    /// that the writers of the files send their next chunks while the disk still has work.
+    /// The job makes written chunk files durable. It is scheduled like a large job, but goes to the
+    /// front of its lane, so that the writers get their responses and send their next chunks while
+    /// the disk still has work.
     Commit,
 }
 
@@ -85,7 +93,7 @@ impl IoSize {
 pub(super) struct RunningJob {
     class: IoClass,
     lane: usize,
-    /// [`IoScheduler::service`] at that time.
+    /// The value of [`IoScheduler::service`] when the job started.
     service_before: Duration,
 }
 
@@ -94,9 +102,10 @@ pub(super) struct RunningJob {
 struct ClassJobs<W> {
     waiting: [VecDeque<W>; 2],
     running: [usize; 2],
-    /// When its last job ended.
+    /// When a job of this class last ended.
     idle_since: Option<Instant>,
-    /// Until then, the class is above its share.
+    /// Until this time, the class has used up its guaranteed share, and starts jobs only if the
+    /// higher classes are idle.
     pause_end: Instant,
 }
 
@@ -114,8 +123,9 @@ pub(super) struct IoScheduler<W> {
     classes: [ClassJobs<W>; 4],
     /// The total time with at least one running job, up to `counted_until`.
     busy: Duration,
-    /// The time that a job would have been charged if it had always been running. The jobs of a hard
-    /// disk share its head, so each pays only for its part.
+    /// A virtual clock for charging jobs: a job is charged the amount by which this clock advances
+    /// while the job runs. On flash it advances like `busy`. The `n` running jobs of a hard disk
+    /// share its head, so there it advances at `1/n` of that rate.
     service: Duration,
     counted_until: Instant,
 }
@@ -176,8 +186,8 @@ impl<W> IoScheduler<W> {
         }
     }
 
-    /// Starts the next job. If none may start, returns the time at which that changes without any
-    /// other event, if there is one.
+    /// Starts the next job. If no job may start now, the error has the time at which to call again,
+    /// or `None` if only a new job or the end of a running job can change the decision.
     pub(super) fn start_next(&mut self, now: Instant) -> Result<(W, RunningJob), Option<Instant>> {
         let mut next_change = None;
         for lane in [SMALL_LANE, LARGE_LANE] {
@@ -217,6 +227,8 @@ impl<W> IoScheduler<W> {
         let jobs = &mut self.classes[job.class as usize];
         jobs.running[job.lane] -= 1;
         jobs.idle_since = Some(now);
+        // A share of less than one running job is enforced with pauses. With a share of 1/5, for
+        // example, a job of 10 ms is followed by a pause of 40 ms.
         if share > 0.0 && share < 1.0 {
             let duration = self.service - job.service_before;
             let pause = duration.mul_f64(1.0 / share - 1.0).min(PAUSE_MAX);
@@ -244,13 +256,15 @@ impl<W> IoScheduler<W> {
         }
     }
 
-    /// Returns when another job of `class` is within its share; `None` if one must end first.
+    /// Returns the time from which another job of `class` is within the guaranteed share, or `None`
+    /// if the jobs that the class is running in `lane` already fill that share.
     fn share_start(&self, class: IoClass, lane: usize) -> Option<Instant> {
         let jobs = &self.classes[class as usize];
         ((jobs.running[lane] as f64) < self.share_in_jobs(class)).then_some(jobs.pause_end)
     }
 
-    /// Returns when the higher classes give the disk up; `None` while they have jobs.
+    /// Returns the time from which the classes above `class` count as idle, or `None` while they
+    /// have waiting or running jobs.
     fn idle_start(&self, class: IoClass, now: Instant) -> Option<Instant> {
         let grace = match (self.kind, class) {
             (DiskKind::Ssd, _) => Duration::ZERO,

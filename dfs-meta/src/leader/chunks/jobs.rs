@@ -1,5 +1,5 @@
-//! The jobs that storage nodes run for the leader: repairs, moves, trims, compactions and stripe
-//! jobs.
+//! The jobs that storage nodes run for the leader: repairs, moves, trims (deletions of excess
+//! replicas), compactions and stripe jobs (erasure coding).
 //!
 //! ```text
 //!   planner ──► queued ──► issued in a heartbeat response ──► result committed ──► job ends
@@ -7,16 +7,17 @@
 //!                 └───────────────┴──► job ends; the planner derives it again after a backoff
 //! ```
 //!
-//! All planners share one [`JobTable`], which holds no backlog, only a bounded set of jobs in
-//! progress. The work is derived from the replicated state in every round, so losing a job, its
-//! result or the leader loses no work.
+//! All planners share one [`JobTable`]. The table holds only a bounded set of jobs in progress, not
+//! the backlog. In every round, the planners compute the outstanding work from the replicated
+//! state. If a job or its result is lost, or the leader fails, the work is therefore planned again.
 //!
 //! # Invariants
 //!
 //! - A chunk has at most one job. A repair replaces a trim; otherwise the earlier job stays.
-//! - A stripe job claims all its members, which get no other job until it ends.
-//! - A job ends only after its result is in the replicated state. A snapshot that is taken while
-//!   the table is locked therefore reflects every finished job, and no work is planned twice.
+//! - A stripe job claims all chunks of its stripe, which get no other job in the meantime.
+//! - A job ends only after its result is in the replicated state. A snapshot of that state that is
+//!   taken while the table is locked therefore reflects every finished job, and no work is planned
+//!   twice.
 //! - Every job has a timeout, except while its result is being committed.
 //! - A replica that a trim is deleting is neither recorded again nor the target of a copy, so the
 //!   deletion command cannot hit a replica that the metadata relies on.

@@ -1,4 +1,5 @@
-//! Delays after failed jobs. Pure: the caller passes the time.
+//! Backoffs after failed jobs, which keep the planners from retrying the same work at once. This
+//! module reads no clock: the caller passes the time.
 
 use std::{
     cmp::Reverse,
@@ -12,7 +13,8 @@ use dfs_types::{ChunkId, InodeId, NodeId};
 use super::spec::CopySpec;
 use crate::leader::settings::LeaderSettings;
 
-/// Maximum number of copy backoffs. Beyond that, the one that expires first is evicted.
+/// Maximum number of copy backoffs. When the table is full, the backoff that expires first is
+/// evicted.
 const COPIES_MAX: usize = 16_384;
 /// Maximum length of a stored error message, in characters.
 const MESSAGE_CHARS_MAX: usize = 200;
@@ -96,7 +98,8 @@ impl BackoffTable {
         self.copies.remove(&(chunk, copy.target));
     }
 
-    /// Backs off both nodes of a failed copy, twice as long as after their previous failure.
+    /// Starts a backoff for the source and the target of a failed copy. The delay of a node doubles
+    /// with each of its consecutive failures for this chunk, up to `copy_delay_max`.
     pub(super) fn record_copy_failure(
         &mut self,
         chunk: ChunkId,
@@ -105,7 +108,8 @@ impl BackoffTable {
         now: Instant,
     ) {
         let message: String = cause.message.chars().take(MESSAGE_CHARS_MAX).collect();
-        // The node that rebuilds a chunk is also its target.
+        // In a rebuild, the writer may also be the target. Count the failure only once for that
+        // node.
         let source = Some(copy.source).filter(|source| *source != copy.target);
         for node in std::iter::once(copy.target).chain(source) {
             let earlier = self.get(chunk, node).map_or(0, |backoff| backoff.failures);

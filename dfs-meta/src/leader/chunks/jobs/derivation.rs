@@ -1,8 +1,11 @@
-//! What compactions and stripe jobs have in common. Both derive chunks from other chunks, and report
-//! their results in heartbeats.
+//! The handling of results that compactions and stripe jobs share. Both kinds of job are
+//! *derivations*: a storage node computes new chunks from existing chunks, and reports the result
+//! in a heartbeat.
 //!
-//! A derived chunk replaces data that carries its writer's checksum. It is therefore committed only if
-//! two nodes have derived the same hash.
+//! A derived chunk replaces data whose checksum the client computed, so nothing would detect a node
+//! that derives wrong bytes. A second node, the *verifier*, therefore repeats the computation of
+//! the *writer*, and the chunk is committed only if both nodes report the same hash. A job has no
+//! verifier in the cases that `spec` describes.
 
 use std::{
     collections::BTreeMap,
@@ -40,7 +43,7 @@ pub(crate) enum DerivedChunks {
     Stripe(Vec<[u8; 32]>),
 }
 
-/// What follows an accepted result.
+/// The next step of a job after its result has been accepted.
 pub(crate) enum NextStep {
     /// The job continues on its verifier, with this specification.
     Verify(JobSpec),
@@ -48,8 +51,12 @@ pub(crate) enum NextStep {
     Finish,
 }
 
-/// A job whose result is being applied. It ends when this is dropped, even if its heartbeat is
-/// cancelled. A command that is still in flight then precedes any deletion of its chunks in the log.
+/// A job whose result is being applied. Dropping this guard ends the job or passes it to its
+/// verifier, so that the job does not stay in the table if the heartbeat handler is cancelled.
+///
+/// After such a cancellation, the job's command may still be in flight while its new chunks look
+/// like orphans. That is safe, because the command precedes any deletion of these chunks in the
+/// Raft log.
 pub(crate) struct AcceptedJob<'a> {
     jobs: &'a JobDispatcher,
     job: Job,
@@ -94,7 +101,7 @@ impl Drop for AcceptedJob<'_> {
     }
 }
 
-/// The error for a result that does not fit its job.
+/// Returns the error for a result that does not match the specification of its job.
 pub(crate) fn unexpected_result() -> RpcError {
     RpcError::new(
         ErrorCode::InvalidArgument,
@@ -102,7 +109,8 @@ pub(crate) fn unexpected_result() -> RpcError {
     )
 }
 
-/// When each node last disagreed about a new chunk, and with which node.
+/// For each node, when it last derived a different hash than the other node of a job, and which
+/// node that was.
 #[derive(Debug, Default)]
 pub(crate) struct MismatchLog(Mutex<BTreeMap<NodeId, (Instant, NodeId)>>);
 
@@ -124,7 +132,7 @@ impl MismatchLog {
         )
     }
 
-    /// Returns the members that have recently disagreed about a new chunk.
+    /// Returns the cluster's storage nodes that have recently disagreed about a new chunk.
     pub(crate) fn recent(&self, metadata: &MetaState) -> Vec<NodeObjection> {
         let name_of = |id| {
             metadata

@@ -1,12 +1,13 @@
-//! The jobs of each node and its limits, maintained incrementally so that planning a job does not
-//! scan all others. Pure.
+//! The load that jobs put on each storage node, and the node's limits. The counts are maintained
+//! incrementally, so that planning a job does not scan all other jobs. This module reads no clock:
+//! the caller passes the time.
 //!
 //! A source is given more copies than it runs concurrently, bounded in bytes and count, so that it
 //! never idles until the next heartbeat. Failures lower a node's limits, and successes raise them.
 //!
-//! The limits grow with the disks of a node. A move is admitted only while the copies of both its
-//! nodes, repairs included, fill a small part of their queues. Moves therefore use the nodes that
-//! repair leaves idle, and a repair never waits behind many moves.
+//! The limits grow with the number of disks of a node. A move is admitted only while the queued
+//! copies of its source and its target, including repairs, fill a small part of their queues. Moves
+//! therefore use the nodes that repair leaves idle, and a repair never waits behind many moves.
 
 use std::{
     collections::BTreeMap,
@@ -21,25 +22,26 @@ use crate::leader::settings::LeaderSettings;
 
 /// Time after a target's last failure at which its reduced job limit expires.
 const TARGET_LIMIT_TTL: Duration = Duration::from_secs(60);
-/// Moves get 1/N of the queues, and of the limits that an administrator has set for repair.
+/// Moves may use 1/N of a node's queue, and 1/N of the limits that an administrator has set for
+/// repair.
 pub(super) const MOVE_SHARE_DIVISOR: u32 = 4;
 /// Number of waiting and running I/O jobs from which a hard disk is congested.
 const CONGESTED_QUEUE_LENGTH: u32 = 16;
 /// Time after a move for which its source keeps polling for jobs. A source that has finished its
 /// moves before the next round would otherwise be idle until its regular heartbeat.
 const MOVE_POLL_TIME: Duration = Duration::from_secs(2);
-/// Maximum number of trims for which a node verifies replicas, for each of its disks. More would
-/// only delay all of them.
+/// Maximum number of trims per disk for which a node verifies replicas. Further trims would only
+/// make every trim wait longer.
 const TRIMS_PER_DISK_MAX: usize = 512;
 
 /// The working disks of a node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskCounts {
     pub(crate) total: u32,
-    /// The hard disks among them.
+    /// The number of working disks that are hard disks.
     pub(crate) rotating: u32,
-    /// The hard disks with a long queue. Moves get so little of such a disk that a full share of
-    /// them would time out.
+    /// The number of hard disks with a long I/O queue. Moves get so little of the time of such a
+    /// disk that they would time out if the node were given its usual number of moves.
     pub(crate) congested: u32,
 }
 
@@ -65,17 +67,18 @@ struct NodeJobs {
     receives: [ChunkTotals; 2],
     /// When the last move with the node as its source was planned.
     last_move: Option<Instant>,
-    /// The trims for which it verifies a replica.
+    /// The number of trims for which the node verifies a replica.
     trims: usize,
     compactions: usize,
-    /// The members that rebuilds will store on it.
+    /// The stripe members that rebuilds will store on the node.
     rebuilt: ChunkTotals,
-    /// The rebuilds that it writes.
+    /// The number of rebuilds whose writer is the node.
     rebuilds: usize,
-    /// The other stripe jobs that it writes.
+    /// The number of jobs of [`JobKind::Encoding`] whose writer is the node.
     encodings: usize,
-    /// When the node last received a replica or, before that, when its first job was planned. Set
-    /// only while it is a target or has failed recently.
+    /// When the node last received a replica or, if it has received none yet, when the first copy
+    /// to it was planned. Set only while the node is the target of a copy, or has recently failed
+    /// as a target.
     last_progress: Option<Instant>,
     /// Reduced limit on queued bytes as a source, after jobs timed out.
     byte_limit: Option<u64>,
@@ -90,8 +93,8 @@ struct NodeJobs {
 /// The loads of all nodes that have sent a heartbeat or had a job in this term.
 #[derive(Debug)]
 pub(crate) struct LoadTable {
-    /// What a source may have queued per priority; the bytes are per disk. A target may have twice as
-    /// much.
+    /// The most that a source may have queued per priority. The number of chunks is per node, and
+    /// the bytes are per disk. A target may have twice as much.
     queue_max: ChunkTotals,
     compactions_max: usize,
     nodes: BTreeMap<NodeId, NodeJobs>,
@@ -153,7 +156,8 @@ impl LoadTable {
         sum([sum(load.receives), load.rebuilt])
     }
 
-    /// Returns the number of rebuilds that `node` writes, and that of all nodes.
+    /// Returns the number of rebuilds that `node` writes, and the number of rebuilds in the
+    /// cluster.
     pub(super) fn rebuilds(&self, node: NodeId) -> (usize, usize) {
         (self.node(node).rebuilds, self.rebuilds)
     }
@@ -183,15 +187,17 @@ impl LoadTable {
             && queued.bytes < max.times(self.disks(target)).bytes
     }
 
-    /// Returns whether `node` may be the source or the target of another move. Every disk may have
-    /// one, and a disk that is not congested has its share of the queue.
+    /// Returns whether `node` may be the source or the target of another move. A node may always
+    /// have one copy per disk. Beyond that, moves may fill their share of the queues of the disks
+    /// that are not congested.
     pub(crate) fn can_move(&self, node: NodeId) -> bool {
         let disks = self.disks(node);
         let queued = sum([self.sending(node), self.receiving(node)]);
         let uncongested = disks.saturating_sub(self.node(node).disks.congested);
         let queues = self.queue_max.times(uncongested);
         let divisor = u64::from(MOVE_SHARE_DIVISOR);
-        // The number of jobs is limited per node, and half of them are left to repair.
+        // The limit on the number of jobs does not grow with the disks, so reserve half of it for
+        // repair.
         let chunks_max = (queues.chunks / divisor).min(self.queue_max.chunks / 2);
         queued.chunks < u64::from(disks)
             || (queued.chunks < chunks_max && queued.bytes < queues.bytes / divisor)
@@ -230,7 +236,7 @@ impl LoadTable {
                     self.node_mut(copy.source).last_move = Some(now);
                 }
                 let target = self.node_mut(copy.target);
-                // Failures from long ago are irrelevant to this job.
+                // Forget the earlier failures of an idle target once its reduced limit has expired.
                 let is_limit_expired = target
                     .target_limit
                     .is_none_or(|(_, at)| now.saturating_duration_since(at) > TARGET_LIMIT_TTL);

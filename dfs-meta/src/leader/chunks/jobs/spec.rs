@@ -26,14 +26,16 @@ impl JobKind {
 pub(crate) enum JobSpec {
     /// Adds a replica to an under-replicated chunk.
     Repair(CopySpec),
-    /// Adds a replica for a rebalance, or on the storage class of the chunk. A later trim deletes the old one.
+    /// Adds a replica, either for a rebalance or to move the chunk to its storage class. A later
+    /// trim deletes the old replica.
     Move(CopySpec),
     /// Verifies the other replicas of an over-replicated chunk, so that one can be deleted.
     Trim(TrimSpec),
-    /// Writes a new chunk. The job belongs to that chunk, not to its sources.
+    /// Copies extents of a file into a new chunk. The table stores the job under the id of the new
+    /// chunk, not under the ids of the source chunks.
     Compaction(CompactionSpec),
-    /// Writes members of a stripe. The job has [a key of its own](StripeSpec::key), and claims all
-    /// members.
+    /// Writes members (data or parity chunks) of an erasure-coded stripe. The job has [a key of its
+    /// own](StripeSpec::key), and claims all members, so that they get no other job.
     Stripe(Box<StripeSpec>),
 }
 
@@ -60,7 +62,7 @@ pub(crate) struct TrimSpec {
     pub(crate) further_victims: Replicas,
     /// The nodes that are asked to read their replicas.
     pub(crate) verifiers: Replicas,
-    /// How many of them must succeed: the replication factor when the job was planned.
+    /// The number of verifiers that must succeed: the replication factor when the job was planned.
     pub(crate) required: usize,
 }
 
@@ -75,14 +77,16 @@ impl TrimSpec {
 #[derive(Clone, Debug)]
 pub(crate) struct CompactionSpec {
     pub(crate) ino: InodeId,
-    /// Names the new chunk.
+    /// The id from which the id of the new chunk is derived.
     pub(crate) upload_id: UploadId,
     pub(crate) sources: Vec<FileExtent>,
-    /// The chunks of `sources` in order of first use, as they were when the job was planned. Their
-    /// records disappear if the extents are overwritten.
+    /// The chunks of `sources` in order of first use, as they were when the job was planned. The
+    /// job keeps this copy because their records disappear from the metadata if the extents are
+    /// overwritten.
     pub(crate) chunks: Vec<ChunkRef>,
-    /// The nodes that must all store the new chunk; the first one writes it. No client waits for
-    /// the job, so there is no reason to replace fully replicated data by a write quorum.
+    /// The nodes that store the new chunk. The first node is the job's writer. All targets must
+    /// succeed: no client waits for the job, so there is no reason to replace fully replicated data
+    /// by a chunk that has only a write quorum of replicas.
     pub(crate) targets: Replicas,
     /// The node that derives the chunk again; `None` if the cluster has no second storage node.
     pub(crate) verifier: Option<NodeId>,
@@ -93,13 +97,14 @@ pub(crate) struct CompactionSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CompactionPhase {
     Write,
-    /// The writer has reported a chunk with this SHA-256, which the verifier is not told.
+    /// The writer has reported a chunk with this SHA-256. The verifier is not told the hash, so it
+    /// has to compute the chunk itself.
     Verify {
         sha256: [u8; 32],
     },
 }
 
-/// Writes to the members of one stripe.
+/// A job that encodes a stripe, rebuilds its lost members, or converts it back to replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct StripeSpec {
     /// Each member lists the replicas that the job may read.
@@ -109,7 +114,7 @@ pub(crate) struct StripeSpec {
     pub(crate) outputs: Vec<(usize, NodeId)>,
     /// The node that reads the sources and sends the outputs.
     pub(crate) writer: NodeId,
-    /// The node that checks the outputs, unless the job takes no redundancy away.
+    /// The node that checks the outputs; `None` if the job removes no redundancy.
     pub(crate) verifier: Option<NodeId>,
     pub(crate) phase: StripePhase,
 }
@@ -123,7 +128,7 @@ pub(crate) enum StripePurpose {
         homes: Vec<NodeId>,
         replaces: Vec<StripeId>,
     },
-    /// Computes lost members.
+    /// Reconstructs lost members from the remaining members.
     Rebuild {
         /// As in [`CopySpec`].
         urgent: bool,
@@ -136,24 +141,26 @@ pub(crate) enum StripePurpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StripePhase {
     Write,
-    /// The outputs are stored. A new stripe now has the writer's hashes for its parity, and lists
-    /// only the replicas that will remain, so that the verifier reads exactly those.
+    /// The writer has stored the outputs, and the verifier checks them. For a new stripe, the
+    /// specification now has the parity hashes that the writer reported. Its members list only the
+    /// replicas that will remain, so that the verifier reads exactly those replicas.
     Verify,
 }
 
 impl StripeSpec {
-    /// The key of the job in the table: an id that no member has.
+    /// Returns the key of the job in the table: a chunk id that no member of the stripe has.
     pub(crate) fn key(&self) -> ChunkId {
         ChunkId::of_parity(self.stripe.id, u8::MAX)
     }
 
-    /// The replicas that the job creates.
+    /// Returns the replicas that the job creates, each as a member and its target node.
     pub(crate) fn new_replicas(&self) -> impl Iterator<Item = (&ChunkRef, NodeId)> {
         let outputs = self.outputs.iter();
         outputs.map(|(index, node)| (&self.stripe.members[*index], *node))
     }
 
-    /// The new replicas as if they were copied from the writer, for the backoffs of repair.
+    /// Describes each new replica as a copy from the writer, so that stripe jobs can share the
+    /// backoffs of repairs.
     pub(super) fn as_copies(&self) -> impl Iterator<Item = (ChunkId, CopySpec)> {
         self.new_replicas().map(|(member, target)| {
             let copy = CopySpec {
@@ -211,8 +218,8 @@ impl JobSpec {
         }
     }
 
-    /// Returns the writer and the verifier of a job whose results travel in heartbeats; none for a
-    /// copy or a trim.
+    /// Returns the writer and the verifier of a compaction or stripe job, and no node for a copy or
+    /// a trim.
     pub(super) fn derivers(&self) -> impl Iterator<Item = NodeId> + use<> {
         let nodes = match self {
             Self::Compaction(job) => [Some(job.targets[0]), job.verifier],
@@ -271,7 +278,8 @@ impl JobSpec {
             Self::Trim(trim) => trim.verifiers.iter().all(is_in_service),
             // Nothing waits for a compaction, so it is left to fail or time out.
             Self::Compaction(_) => true,
-            // The repair of its members waits for it, so any node that it needs must respond.
+            // While a stripe job exists, its members cannot be repaired. The job therefore ends as
+            // soon as a node that it needs stops responding.
             Self::Stripe(job) => {
                 let is_responsive = |node: &NodeId| {
                     matches!(

@@ -1,4 +1,6 @@
-//! The table of all jobs in progress. Pure: the caller passes the time and the state of the nodes.
+//! The table of all jobs in progress, with the limits that the planners must respect. The parent
+//! module describes the life cycle of a job and the invariants. The table does no I/O: the caller
+//! passes the time and the state of the nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,29 +24,35 @@ use crate::leader::settings::LeaderSettings;
 
 /// Bandwidth of compaction for each disk of the cluster, unless an administrator has set a rate.
 const COMPACTION_BYTES_PER_DISK_S: u64 = 16 << 20;
-/// Lowest value of that bandwidth in total.
+/// Minimum of that default bandwidth for the whole cluster, however few disks it has.
 const COMPACTION_BYTES_PER_S_MIN: u64 = 64 << 20;
 /// Maximum number of times that the timeout of a copy is doubled. The longest timeout allows a
 /// 4 MiB chunk to be copied over a 35 KB/s link.
 const TIMEOUT_DOUBLINGS_MAX: u32 = 2;
-/// Time for the verifiers of a trim. After that the trim starts over, possibly with another victim.
+/// Time within which the verifiers of a trim must respond. After a timeout, the trim is planned
+/// again, possibly with another victim (the node whose replica is deleted).
 const TRIM_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of verification requests in one heartbeat response, for each disk of the node.
 const VERIFICATIONS_PER_DISK_MAX: usize = 64;
-/// The same for all its disks. A storage node queues 4,096 requests.
+/// Maximum number of verification requests in one heartbeat response, however many disks the node
+/// has. A storage node can queue 4,096 requests.
 const VERIFICATIONS_PER_RESPONSE_MAX: usize = 1024;
-/// Maximum number of deletions on one node, which may be unable to execute them. Chunk reports and
-/// later rounds find its other excess replicas again.
+/// Maximum number of pending deletions of one node, which bounds the table if the node cannot
+/// execute them. Chunk reports and later planning rounds find the node's remaining excess replicas
+/// again.
 const DELETIONS_PER_NODE_MAX: usize = 4096;
-/// Time after which a deletion that cannot be issued is abandoned. It exceeds the time for which a
-/// storage node keeps a command, so that no earlier command is executed afterwards.
+/// Time after which a deletion that cannot be issued is abandoned. The replica may then be recorded
+/// in the metadata again, so this time exceeds the time for which a storage node keeps a command.
+/// Otherwise a deletion that was issued earlier could still remove the recorded replica.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of jobs of [`JobKind::Encoding`], which bounds the leader's memory.
 const ENCODINGS_MAX: usize = 1024;
-/// Rebuilds that a node is given per stream, so that it has work until its next heartbeat.
+/// Number of rebuilds that a node is given for each of its streams (concurrent transfers), so that
+/// it has work until its next heartbeat.
 const REBUILDS_PER_STREAM: usize = 2;
-/// Maximum number of rebuilds of one node. Each reads K chunks within its timeout.
+/// Maximum number of rebuilds of one node. Each rebuild must read as many chunks as its stripe has
+/// data chunks before it times out.
 const REBUILDS_PER_NODE_MAX: usize = 16;
 
 /// A job in progress.
@@ -62,7 +70,7 @@ pub(crate) struct Job {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JobState {
-    /// Waiting for a heartbeat of its runner.
+    /// Waiting for a heartbeat of the node that will run the job.
     Queued,
     Running,
     /// The result is being proposed.
@@ -101,10 +109,11 @@ impl Job {
 /// How a job ends.
 #[derive(Clone, Debug)]
 pub(crate) enum JobOutcome {
-    /// Its result is in the replicated state.
+    /// The job's result is in the replicated state.
     Succeeded,
     Failed(RpcError),
-    /// It is no longer needed or possible, which is nobody's fault.
+    /// The job is no longer needed or possible. This does not count as a failure, and causes no
+    /// backoff.
     Cancelled,
 }
 
@@ -132,13 +141,15 @@ pub(crate) struct JobTable {
     unverified: BTreeSet<(NodeId, ChunkId)>,
     /// The compactions and stripe jobs, by their writers and verifiers.
     derivations: BTreeSet<(NodeId, ChunkId)>,
-    /// The members of the stripes that have a job, each with the key of that job.
+    /// Maps each member of a stripe that has a job to the key of that job in `jobs`.
     claimed: BTreeMap<ChunkId, ChunkId>,
-    /// The parity of the encodings that have not succeeded, until it is taken.
+    /// The parity chunks of failed and cancelled encodings, until [`Self::take_abandoned_parity`]
+    /// hands them over for garbage collection.
     abandoned_parity: Vec<ChunkId>,
-    /// The victims of completed trims, and the replicas that a stripe has replaced, until their nodes
-    /// have deleted them. Each has the time when that was decided or last issued. They are not jobs, because a chunk that loses
-    /// another replica meanwhile must be repaired at once.
+    /// The replicas that their nodes have yet to delete: the victims of completed trims, and the
+    /// replicas that a stripe has replaced. The value is the time at which the deletion was decided
+    /// or last issued. Deletions are not jobs, because a job would block the repair of a chunk that
+    /// loses another replica in the meantime.
     deletions: BTreeMap<(NodeId, ChunkId), Instant>,
     loads: LoadTable,
     backoffs: BackoffTable,
@@ -222,8 +233,8 @@ impl JobTable {
         self.kind(kind).throttle.is_empty()
     }
 
-    /// Returns whether the limits of the whole cluster allow another move. For those of a node, see
-    /// [`LoadTable::can_move`].
+    /// Returns whether the cluster-wide limits allow another move. [`LoadTable::can_move`] checks
+    /// the limits of a node.
     pub(crate) fn can_move(&self) -> bool {
         let jobs_max = (self.limits.cluster_streams() as usize).min(self.settings.repair.jobs_max);
         self.count(JobKind::Move) < (jobs_max / MOVE_SHARE_DIVISOR as usize).max(1)
@@ -252,9 +263,9 @@ impl JobTable {
         self.claimed.contains_key(&chunk) || job.is_some_and(|job| job.spec.kind() != JobKind::Trim)
     }
 
-    /// Returns how many copies of each priority a source may run concurrently: its share of the
-    /// total. The limit per node applies to each of its `hard_disks`, because a stream keeps at most
-    /// one of them busy.
+    /// Returns how many copies of each priority a source may run concurrently, which is an equal
+    /// share of the cluster's streams. The limit per node is multiplied by the number of
+    /// `hard_disks`, because one stream keeps at most one hard disk busy.
     pub(crate) fn streams_per_source(&self, hard_disks: u32) -> u32 {
         let streams_max = self.limits.streams_per_node * hard_disks.max(1);
         let sources = u32::try_from(self.loads.sources().max(1)).unwrap_or(u32::MAX);
@@ -319,7 +330,8 @@ impl JobTable {
         }
         self.derivations
             .extend(spec.derivers().map(|node| (node, chunk)));
-        // Verification requests are small, so every heartbeat response repeats them.
+        // A trim is never queued. Its verification requests are small, so every heartbeat response
+        // repeats them until the verifier has answered.
         let (state, index) = match kind {
             JobKind::Trim => (JobState::Running, &mut self.unverified),
             _ => (JobState::Queued, &mut self.queued),
@@ -347,8 +359,8 @@ impl JobTable {
         true
     }
 
-    /// Makes the copy of `chunk` urgent. An issued job is issued again, because it may be queued
-    /// behind many others at the source.
+    /// Makes the copy of `chunk` urgent. If the job has been issued, it is issued again, because
+    /// the source may have queued it behind many normal jobs.
     pub(crate) fn escalate(&mut self, chunk: ChunkId) {
         let Some(job) = self.jobs.get_mut(&chunk) else {
             return;
@@ -429,7 +441,7 @@ impl JobTable {
         }
     }
 
-    /// Returns the number of compactions and stripe jobs of which `node` is the writer or verifier.
+    /// Returns the number of compactions and stripe jobs whose writer or verifier is `node`.
     pub(crate) fn derivations(&self, node: NodeId) -> usize {
         self.derivations.range(replicas_of(node)).count()
     }
@@ -444,8 +456,8 @@ impl JobTable {
             .chain(parity.map(|chunk| chunk.id))
     }
 
-    /// Fails the compactions and stripe jobs that were issued to `node` but are not among those that
-    /// it is `running`.
+    /// Fails the compactions and stripe jobs that were issued to `node`, but whose ids are missing
+    /// from `running`, the list in the node's heartbeat.
     pub(crate) fn fail_lost_derivations(&mut self, node: NodeId, running: &[u64], now: Instant) {
         let lost: Vec<(ChunkId, u64)> = self
             .running_derivations(node)
@@ -486,7 +498,8 @@ impl JobTable {
         let mut expired = Vec::new();
         for job in self.jobs.values() {
             let is_overdue = job.age(now) > job.timeout;
-            // A compaction that its node never collects also delays its file.
+            // A queued job that is overdue is normally just cancelled. A queued compaction fails
+            // instead, so that its file gets a backoff.
             let can_time_out =
                 job.state == JobState::Running || job.spec.kind() == JobKind::Compaction;
             let outcome = match job.state {
@@ -529,7 +542,8 @@ impl JobTable {
         }
     }
 
-    /// Cancels the conversion that has claimed `chunk`, unless its result is being committed.
+    /// Cancels the job of [`JobKind::Encoding`] that has claimed `chunk`, unless the job's result
+    /// is being committed.
     pub(crate) fn cancel_conversion(&mut self, chunk: ChunkId, now: Instant) {
         if let Some(job) = self.claimed.get(&chunk).and_then(|key| self.job(*key))
             && job.spec.kind() == JobKind::Encoding
@@ -539,7 +553,8 @@ impl JobTable {
         }
     }
 
-    /// Returns the parity of the encodings that have failed or were cancelled since the last call.
+    /// Returns the parity chunks of the encodings that have failed or were cancelled since the last
+    /// call.
     pub(crate) fn take_abandoned_parity(&mut self) -> Vec<ChunkId> {
         std::mem::take(&mut self.abandoned_parity)
     }
@@ -650,8 +665,8 @@ impl JobTable {
         }
     }
 
-    /// Abandons the deletions that have not been issued for a long time and that `can_issue`
-    /// rejects. Returns the node of each.
+    /// Abandons the deletions that have not been issued for [`DELETION_TIMEOUT`] and that
+    /// `can_issue` rejects. Returns the node of each abandoned deletion.
     pub(crate) fn abandon_deletions(
         &mut self,
         now: Instant,
@@ -687,7 +702,7 @@ impl JobTable {
     fn timeout_for(&self, chunk: ChunkId, spec: &JobSpec) -> Duration {
         match spec {
             JobSpec::Repair(copy) | JobSpec::Move(copy) => {
-                // Doubled after each timeout, because the only route may be a slow link.
+                // Double the timeout after each timeout, because the only route may be a slow link.
                 let doublings = self
                     .backoffs
                     .get(chunk, copy.target)
@@ -698,7 +713,7 @@ impl JobTable {
             JobSpec::Trim(_) => TRIM_TIMEOUT,
             JobSpec::Compaction(_) => self.settings.compaction.job_timeout,
             JobSpec::Stripe(job) => {
-                // Twice the time of a copy per four chunks to read.
+                // Allow twice the timeout of a copy for every four chunks that the job reads.
                 let reads = job.stripe.data_count().div_ceil(4) as u32;
                 let length = job.stripe.member_length();
                 self.settings.repair.job_timeout_for(length) * 2 * reads
@@ -768,9 +783,10 @@ impl JobTable {
                     self.backoffs.record_copy_failure(chunk, &copy, cause, now);
                 }
             }
-            // The next survey finds the work again, and is delayed after a failure.
+            // The stripe planner's next survey of the chunks finds the work again. That planner
+            // delays the survey after a failure, so no backoff is needed here.
             JobSpec::Stripe(_) => {}
-            // A trim fails only by timing out, which is delay enough.
+            // A trim fails only by timing out, so the retry has already been delayed.
             JobSpec::Trim(_) => {}
         }
     }

@@ -1,4 +1,5 @@
-//! Moving average of the throughput of jobs. Pure: the caller passes the time.
+//! The moving average of the throughput of jobs. This module reads no clock: the caller passes the
+//! time.
 
 use std::{
     collections::VecDeque,
@@ -10,8 +11,8 @@ use std::{
 const WINDOW: Duration = Duration::from_secs(10);
 /// Results within this time share a bucket.
 const BUCKET: Duration = Duration::from_millis(100);
-/// Time without a completed job after which a run has stopped. Twice the duration of the
-/// last job applies if that is longer.
+/// Time without a completed job after which a run counts as stopped. If twice the duration of the
+/// last job is longer, that time applies instead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The totals of one run.

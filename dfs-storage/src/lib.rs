@@ -33,7 +33,6 @@ pub mod scrub;
 pub mod server;
 pub mod service;
 pub mod stats;
-mod task_group;
 mod tasks;
 #[cfg(test)]
 mod test_support;

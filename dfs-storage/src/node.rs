@@ -13,6 +13,7 @@ use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{status::RpcError, v1::IoClass};
 use dfs_rpc::{
     security::{Credentials, Dialer},
+    task_group::TaskGroup,
     transport::ChannelPool,
 };
 use dfs_types::{ChunkId, ErrorCode, disk_report::DiskReport};
@@ -29,7 +30,6 @@ use crate::{
     scrub::Scrubber,
     service::replicate_batch::BatchReplicator,
     stats::ChunkTransferStats,
-    task_group::TaskGroup,
     verify_queue::VerifyQueue,
     volume::{ReadVerification, STALL_TIME, Volume, dir::NodeMembership, set::VolumeSet},
 };

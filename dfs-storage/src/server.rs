@@ -258,7 +258,7 @@ impl StorageServer {
                 address,
                 registry,
                 move || crate::metrics::check_ready(&probed),
-                node.tasks().stop_token().cancelled_owned(),
+                node.tasks().stop_token().clone().cancelled_owned(),
             ));
         }
         let meta = Arc::new(meta);
@@ -492,7 +492,7 @@ fn serve(
     rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let node = writes.node();
-    let stop = node.tasks().stop_token();
+    let stop = node.tasks().stop_token().clone();
     let descriptors = start_descriptor_server(node, config);
     let services = service::StorageServices::new(writes.clone(), meta.clone(), descriptors);
     let router = Router(Arc::new(services));
@@ -532,7 +532,7 @@ fn spawn_heartbeat(
     node: &Arc<StorageNode>,
     heartbeat: HeartbeatTask,
 ) -> JoinHandle<Option<FatalError>> {
-    let stop = node.tasks().stop_token();
+    let stop = node.tasks().stop_token().clone();
     let task = heartbeat
         .run()
         .instrument(tracing::error_span!("heartbeat"));

@@ -33,7 +33,7 @@ use crate::{
     ListQuery, ListedFile, LockClient, LookupIntent, MetadataCache, MknodOptions, NamespaceChange,
     NewFile, Options, PathLookup, PinGuard, ReadStats, RenameFlags, SavedSession, StatFs,
     XattrMode,
-    base::{budget::ClientMemory, hash::HashPool},
+    base::{budget::ClientMemory, hash::HashPool, tasks},
     connection::{
         meta_client::{MetaClient, Retry, Route},
         storage_pool::StoragePool,
@@ -297,7 +297,7 @@ impl Client {
     /// most about 5 s.
     pub async fn close(&self) {
         self.meta().close_session().await;
-        self.meta().tasks().stop_and_wait().await;
+        tasks::stop_and_wait(self.meta().tasks()).await;
     }
 
     /// Returns the cluster settings, or the defaults if no session has been opened yet.

@@ -1,5 +1,6 @@
 //! The RPC layer: channels and listeners, mutual TLS and credentials, zero-copy chunk streams,
-//! timeouts, retry backoff, request ids, and the client of the metadata leader.
+//! timeouts, retry backoff, request ids, and the client of the metadata leader. It also has the
+//! runtime utilities that clients and servers share, such as task groups.
 
 mod attempts;
 pub mod backoff;
@@ -18,6 +19,7 @@ pub mod sim_hooks;
 pub mod staleness;
 pub mod stall_timeout;
 pub mod stream;
+pub mod task_group;
 mod timeout;
 pub mod transport;
 pub mod unary;

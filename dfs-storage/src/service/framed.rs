@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     connection: FramedConnection,
     metrics: RpcMetricsLayer,
 ) {
-    let stop = writes.node().tasks().stop_token();
+    let stop = writes.node().tasks().stop_token().clone();
     let mut stopped = pin!(stop.cancelled());
     let mut server = FramedServer {
         send_stall: writes.node().transfers().stall * READER_STALL_FACTOR,

@@ -212,7 +212,9 @@ async fn commit_until_idle(queue: &Arc<CommitQueue>) {
         let turn = queue.next_turn().await;
         let batch = queue.take_batch();
         match turn {
-            Ok(turn) => queue.node.tasks().spawn(commit_batch(turn, batch)),
+            Ok(turn) => {
+                queue.node.tasks().spawn(commit_batch(turn, batch));
+            }
             Err(error) => fail_batch(&queue.node, batch, error),
         }
     }
@@ -267,7 +269,9 @@ async fn commit_on(queue: &CommitQueue, volume: Arc<Volume>, batch: Vec<QueuedWr
             }
             // Write the chunk file in a separate task. It needs its own syncs, which must not delay
             // the next batch.
-            PackOutcome::NeedsFile => node.tasks().spawn(write_file(node.clone(), write)),
+            PackOutcome::NeedsFile => {
+                node.tasks().spawn(write_file(node.clone(), write));
+            }
         }
     }
 }

@@ -123,7 +123,7 @@ impl DeleteQueue {
         let groups = node.group_by_disk(commands, |command| command.id).await?;
         let jobs = groups.into_iter().map(|(disk, commands)| {
             let deletes = self.clone();
-            let stop = node.tasks().stop_token();
+            let stop = node.tasks().stop_token().clone();
             disk.run(IoClass::Background, IoSize::Small, move |volumes| {
                 delete_all(volumes, &commands, &deletes, &stop)
             })

@@ -55,7 +55,7 @@ pub(crate) fn start(node: &Arc<StorageNode>) {
 }
 
 async fn run_until_stop(scrubber: Arc<Scrubber>, node: Arc<StorageNode>) {
-    let stop = node.tasks().stop_token();
+    let stop = node.tasks().stop_token().clone();
     stop.run_until_cancelled(run(&scrubber, &node)).await;
     // Save the progress, so that a restart does not repeat it.
     if let Err(error) = save(&scrubber, &node).await {

@@ -36,6 +36,7 @@ use dfs_rpc::{
     leader::{FollowerClient, LeaderClient, LeaderOptions},
     security::Dialer,
     staleness::{ReadBound, STALENESS_RANGE},
+    task_group::TaskGroup,
     transport::Channel,
     unary,
 };
@@ -51,7 +52,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     CallingThread, ClusterClock, ClusterSettings, Error, MetadataCache, Options, XattrMode,
-    base::tasks::BackgroundTasks,
+    base::tasks::run_to_completion,
     cancellation,
     state::{
         log_progress::LogProgress,
@@ -167,7 +168,7 @@ pub(crate) struct MetaClient {
     /// Held while a session is opened.
     open_lock: tokio::sync::Mutex<()>,
     clock: Arc<ClusterClock>,
-    tasks: BackgroundTasks,
+    tasks: TaskGroup,
     mutation_permits: Semaphore,
     /// The latest error after which a request was retried, to explain a stalled operation.
     last_retried: Mutex<Option<(Instant, RpcError)>>,
@@ -181,7 +182,7 @@ pub(crate) struct MetaClient {
 
 impl MetaClient {
     pub(crate) fn new(options: Options, saved: Option<SavedSession>) -> Result<Arc<Self>, Error> {
-        let tasks = BackgroundTasks::default();
+        let tasks = TaskGroup::default();
         let leader_options = LeaderOptions {
             connect_timeout: options.connect_timeout,
             rpc_timeout: options.rpc_timeout,
@@ -309,7 +310,7 @@ impl MetaClient {
         &self.clock
     }
 
-    pub(crate) fn tasks(&self) -> &BackgroundTasks {
+    pub(crate) fn tasks(&self) -> &TaskGroup {
         &self.tasks
     }
 
@@ -477,7 +478,7 @@ impl MetaClient {
             Retry::UntilDeadline => self.options.hard && !cancellation::is_cancelled(),
             Retry::Forever => true,
         };
-        is_wanted && !self.tasks.stop_token().is_cancelled()
+        is_wanted && !self.tasks.is_stopping()
     }
 
     /// Awaits `work`, which waits for other requests. Returns `None` if the deadline ends the wait.
@@ -690,23 +691,22 @@ impl MetaClient {
         let meta = self.clone();
         let retry = Retry::UntilDeadline;
         let caller = CallingThread::current();
-        self.tasks
-            .run_to_completion(async move {
-                let session = meta.session().await?;
-                meta.sessions.lost_locks().check_caller(caller, None)?;
-                match meta
-                    .mutate_in_session(&session, retry, &operation, op.clone())
-                    .await
-                {
-                    Err(error)
-                        if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
-                    result => return result,
-                }
-                let session = meta.session().await?;
-                meta.sessions.lost_locks().check_caller(caller, None)?;
-                Box::pin(meta.mutate_in_session(&session, retry, &operation, op)).await
-            })
-            .await
+        run_to_completion(&self.tasks, async move {
+            let session = meta.session().await?;
+            meta.sessions.lost_locks().check_caller(caller, None)?;
+            match meta
+                .mutate_in_session(&session, retry, &operation, op.clone())
+                .await
+            {
+                Err(error)
+                    if error.code() == ErrorCode::SessionExpired && !error.is_ambiguous() => {}
+                result => return result,
+            }
+            let session = meta.session().await?;
+            meta.sessions.lost_locks().check_caller(caller, None)?;
+            Box::pin(meta.mutate_in_session(&session, retry, &operation, op)).await
+        })
+        .await
     }
 
     /// Runs a mutation in `session`. If the future is dropped, the mutation may still be applied.

@@ -150,7 +150,7 @@ impl SessionRenewer {
     }
 
     fn is_stopped(&self) -> bool {
-        self.meta.tasks().stop_token().is_cancelled()
+        self.meta.tasks().is_stopping()
     }
 
     async fn renew_once(&mut self, session: &Session) -> Result<(), Error> {

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     Error,
+    base::tasks::run_to_completion,
     connection::meta_client::Retry,
     data::write::{CommitProgress, Committed, send_commits},
 };
@@ -63,11 +64,7 @@ pub(crate) async fn commit_files(
     }
     let commit = async {
         let batch = CommitBatch::lock(context, distinct, &index_by_serial).await;
-        context
-            .meta()
-            .tasks()
-            .run_to_completion(batch.commit(mode))
-            .await
+        run_to_completion(context.meta().tasks(), batch.commit(mode)).await
     };
     let results = match mode {
         CommitMode::Foreground => {

@@ -158,6 +158,6 @@ impl FileContext {
 
 impl Drop for FileContext {
     fn drop(&mut self) {
-        self.meta.tasks().stop_token().cancel();
+        self.meta.tasks().stop();
     }
 }

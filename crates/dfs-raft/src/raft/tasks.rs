@@ -2,36 +2,24 @@
 
 use std::sync::Arc;
 
-use futures::{FutureExt as _, future::BoxFuture};
+use dfs_rpc::task_group::TaskGroup;
+use futures::FutureExt as _;
 use tokio::sync::watch;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::error::RaftNodeError;
 
-/// A group of tasks that are cancelled and joined together. Clones share the group.
+/// A [`TaskGroup`] that also records the first error of its critical tasks. Clones share the group.
 #[derive(Clone, Default)]
 pub(crate) struct RaftTasks {
-    cancel: CancellationToken,
-    tracker: TaskTracker,
+    group: TaskGroup,
     fatal: watch::Sender<Option<Arc<RaftNodeError>>>,
 }
 
 impl RaftTasks {
     /// Runs `task` until it ends or the group is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(task.boxed());
-    }
-
-    /// Not generic, so that all tasks share one instantiation of the runtime's task code.
-    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
-        let cancel = self.cancel.clone();
-        self.tracker.spawn(async move {
-            tokio::select! {
-                biased;
-                () = cancel.cancelled() => {}
-                () = task => {}
-            }
-        });
+        self.group.spawn_until_stopped(task.boxed());
     }
 
     /// Like [`RaftTasks::spawn`], for a task whose error must stop the node.
@@ -48,9 +36,8 @@ impl RaftTasks {
     where
         F: Future<Output = Result<(), RaftNodeError>> + Send + 'static,
     {
-        let task = start(self.cancel.clone());
-        self.tracker
-            .spawn(self.clone().record_failure(task).boxed());
+        let task = start(self.group.stop_token().clone());
+        self.group.spawn(self.clone().record_failure(task));
     }
 
     async fn record_failure(self, task: impl Future<Output = Result<(), RaftNodeError>>) {
@@ -71,12 +58,11 @@ impl RaftTasks {
 
     /// Cancels all tasks.
     pub(super) fn cancel(&self) {
-        self.cancel.cancel();
-        self.tracker.close();
+        self.group.stop();
     }
 
     /// Waits until all tasks have ended after [`RaftTasks::cancel`].
     pub(super) async fn join(&self) {
-        self.tracker.wait().await;
+        self.group.join().await;
     }
 }

@@ -220,7 +220,7 @@ impl ChunkFetcher {
                 continue;
             }
             let delay = backoff.next_delay(&mut rand::rng());
-            if delay >= stall_timeout.remaining() || self.meta.tasks().stop_token().is_cancelled() {
+            if delay >= stall_timeout.remaining() || self.meta.tasks().is_stopping() {
                 return Err(fetch.into_unavailable());
             }
             // On timeout, the next round fails.

@@ -17,12 +17,12 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::v1::{self, mutate_request::Op, stream_range::Content, stream_record::Kind};
+use dfs_rpc::token_bucket::{RateLimit, TokenBucket};
 use dfs_types::{
     ChunkRef, ErrorCode, InodeId, SessionId, SnapshotId, SubvolumeId, UploadId, id::Pin,
 };
@@ -32,7 +32,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep},
 };
 
 use self::{clones::CloneDetector, repack::PagePacker};
@@ -304,35 +304,32 @@ async fn pack_page<S: StreamSource>(
     Ok(PackedPage { page, chunks })
 }
 
-/// Spaces out the sends of one transfer.
-pub struct RateLimiter {
-    bytes_per_second: Option<NonZeroU64>,
-    /// When the next bytes may be sent.
-    free_at: Mutex<Instant>,
-}
+/// Makes the concurrent sends of one transfer wait for a shared [`TokenBucket`].
+pub struct SendPacer(Mutex<TokenBucket>);
 
-impl RateLimiter {
-    /// `None` means unlimited.
+impl SendPacer {
+    /// `None` means unlimited. Bandwidth that is not used is not saved up.
     #[must_use]
     pub fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
-        Self {
-            bytes_per_second,
-            free_at: Mutex::new(Instant::now()),
-        }
+        let limit = bytes_per_second.map(|rate| RateLimit {
+            per_second: rate.get() as f64,
+            burst: 0.0,
+        });
+        Self(Mutex::new(TokenBucket::new(
+            limit,
+            Instant::now().into_std(),
+        )))
     }
 
     /// Waits until `bytes` may be sent.
     pub async fn wait(&self, bytes: usize) {
-        let Some(rate) = self.bytes_per_second else {
-            return;
-        };
-        let start = {
-            let mut free_at = self.free_at.lock();
-            let start = Instant::now().max(*free_at);
-            *free_at = start + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
-            start
-        };
-        sleep_until(start).await;
+        let delay = self
+            .0
+            .lock()
+            .reserve(bytes as u64, Instant::now().into_std());
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
     }
 }
 
@@ -463,7 +460,7 @@ struct StreamSender<'a> {
     /// The session on the target, which pins the stored chunks.
     session: Arc<Session>,
     records_max: u32,
-    limiter: RateLimiter,
+    pacer: SendPacer,
 }
 
 /// A page whose chunks are on the target.
@@ -482,7 +479,7 @@ impl<'a> StreamSender<'a> {
             plan,
             session: target.meta().session().await?,
             records_max: PAGE_RECORDS_MAX,
-            limiter: RateLimiter::new(plan.rate_limit),
+            pacer: SendPacer::new(plan.rate_limit),
         })
     }
 
@@ -561,7 +558,7 @@ impl<'a> StreamSender<'a> {
         index: u64,
         data: &Bytes,
     ) -> Result<ChunkRef, Error> {
-        self.limiter.wait(data.len()).await;
+        self.pacer.wait(data.len()).await;
         // Only the target knows which ranges replace data, so it checks the quota with the page.
         let writer = self.target.writer();
         writer
@@ -584,7 +581,7 @@ impl<'a> StreamSender<'a> {
             ..self.plan.request.clone()
         };
         let request_bytes = request.encoded_len();
-        self.limiter.wait(request_bytes).await;
+        self.pacer.wait(request_bytes).await;
         let meta = self.target.meta();
         let op = Op::Receive(request);
         meta.mutate_in_session(&self.session, Retry::UntilDeadline, "apply the changes", op)

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use dfs_admin_client::AdminClient;
 use dfs_client::{
     Client,
-    snapshot_stream::{self, PAGE_RECORDS_MAX, RateLimiter},
+    snapshot_stream::{self, PAGE_RECORDS_MAX, SendPacer},
 };
 use dfs_proto::v1;
 use dfs_types::{ErrorCode, InodeId, units::format_utc};
@@ -501,7 +501,7 @@ impl Destination for BackupDestination<'_> {
         let mut writer = BackupWriter::begin(self.repository, backup, base_token).await?;
         let base = base.filter(|base| base.token == writer.base_token());
         if let Some(cursor) = writer.cursor() {
-            let limiter = RateLimiter::new(NonZeroU64::new(source.record().await?.rate_limit));
+            let pacer = SendPacer::new(NonZeroU64::new(source.record().await?.rate_limit));
             let reader = source.reader(base.as_ref(), snapshot);
             let pages = snapshot_stream::read(&reader, cursor, PAGE_RECORDS_MAX, BLOB_BYTES_MAX);
             // The channel keeps the reads going while the writer waits for the repository.
@@ -515,9 +515,7 @@ impl Destination for BackupDestination<'_> {
             };
             let write = async {
                 while let Some(packed) = receiver.recv().await {
-                    limiter
-                        .wait(packed.chunks.iter().map(Bytes::len).sum())
-                        .await;
+                    pacer.wait(packed.chunks.iter().map(Bytes::len).sum()).await;
                     writer.write(&packed).await?;
                     report(packed.page.changed_names());
                 }

@@ -1,6 +1,6 @@
 //! The RPC layer: channels and listeners, mutual TLS and credentials, zero-copy chunk streams,
 //! timeouts, retry backoff, request ids, and the client of the metadata leader. It also has the
-//! runtime utilities that clients and servers share, such as task groups.
+//! runtime utilities that clients and servers share, such as task groups and rate limits.
 
 mod attempts;
 pub mod backoff;
@@ -21,6 +21,7 @@ pub mod stall_timeout;
 pub mod stream;
 pub mod task_group;
 mod timeout;
+pub mod token_bucket;
 pub mod transport;
 pub mod unary;
 

@@ -27,7 +27,6 @@ pub(crate) mod derivation;
 pub(crate) mod load;
 pub(crate) mod spec;
 pub(crate) mod table;
-mod throttle;
 pub(crate) mod throughput;
 
 use std::{sync::Arc, time::Instant};

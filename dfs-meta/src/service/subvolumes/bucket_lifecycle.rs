@@ -16,7 +16,10 @@ use dfs_proto::{
     status::RpcError,
     v1::{self, log_subvolume::Change},
 };
-use dfs_rpc::security::Caller;
+use dfs_rpc::{
+    security::Caller,
+    token_bucket::{RateLimit, TokenBucket},
+};
 use dfs_types::{
     ErrorCode, FileKind, InodeId, SubvolumeId,
     credential::IdentityMapping,
@@ -56,36 +59,40 @@ const CHANGE_BURST: u32 = 256;
 type RuleMap = BTreeMap<String, u32>;
 
 /// Serializes the replacements of each bucket, and limits the rate of their changes. Each lock protects the
-/// time at which the bucket will have its whole [`CHANGE_BURST`] again.
+/// [`TokenBucket`] of one S3 bucket, in which a token is a change.
 #[derive(Default)]
-pub(crate) struct BucketLocks(Mutex<BTreeMap<InodeId, Arc<tokio::sync::Mutex<Instant>>>>);
+pub(crate) struct BucketLocks(Mutex<BTreeMap<InodeId, Arc<tokio::sync::Mutex<TokenBucket>>>>);
 
 impl BucketLocks {
     async fn lock(&self, bucket: InodeId) -> BucketGuard {
-        let now = Instant::now();
+        let now = Instant::now().into_std();
+        let limit = RateLimit {
+            per_second: 1.0 / CHANGE_INTERVAL.as_secs_f64(),
+            burst: CHANGE_BURST.into(),
+        };
         let lock = {
             let mut locks = self.0.lock();
+            // An entry that nobody uses and that has all its tokens is the same as a new one.
             locks.retain(|_, lock| {
-                Arc::strong_count(lock) > 1 || lock.try_lock().is_ok_and(|full_at| *full_at > now)
+                Arc::strong_count(lock) > 1
+                    || lock.try_lock().is_ok_and(|tokens| !tokens.is_full(now))
             });
-            Arc::clone(locks.entry(bucket).or_insert_with(|| Arc::new(now.into())))
+            let new_lock = || Arc::new(TokenBucket::new(Some(limit), now).into());
+            Arc::clone(locks.entry(bucket).or_insert_with(new_lock))
         };
         BucketGuard(lock.lock_owned().await)
     }
 }
 
 /// The right to change the rules of one bucket.
-struct BucketGuard(OwnedMutexGuard<Instant>);
+struct BucketGuard(OwnedMutexGuard<TokenBucket>);
 
 impl BucketGuard {
     fn admit_change(&mut self) -> Result<(), RpcError> {
-        let now = Instant::now();
-        let full_at = now.max(*self.0) + CHANGE_INTERVAL;
-        if full_at > now + CHANGE_INTERVAL * CHANGE_BURST {
+        if !self.0.try_take(1, Instant::now().into_std()) {
             let message = "the rules of the bucket have been changed too often; try again later";
             return Err(RpcError::new(ErrorCode::Overloaded, message));
         }
-        *self.0 = full_at;
         Ok(())
     }
 }

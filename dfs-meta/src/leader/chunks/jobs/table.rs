@@ -10,6 +10,7 @@ use std::{
 
 use dfs_fsm::RepairLimits;
 use dfs_proto::status::RpcError;
+use dfs_rpc::token_bucket::{RateLimit, TokenBucket};
 use dfs_types::{ChunkId, ErrorCode, NodeId, layout::Replicas, node::NodeState};
 use tracing::{Span, info_span};
 
@@ -17,11 +18,13 @@ use super::{
     backoff::BackoffTable,
     load::{DiskCounts, LoadTable, MOVE_SHARE_DIVISOR},
     spec::{JobKind, JobSpec, StripePurpose},
-    throttle::Throttle,
     throughput::{RunSummary, ThroughputMeter},
 };
 use crate::leader::settings::LeaderSettings;
 
+/// Unused bandwidth that can be saved up, as time at the full rate. The planner runs at least twice
+/// a second.
+const BANDWIDTH_BURST: Duration = Duration::from_secs(1);
 /// Bandwidth of compaction for each disk of the cluster, unless an administrator has set a rate.
 const COMPACTION_BYTES_PER_DISK_S: u64 = 16 << 20;
 /// Minimum of that default bandwidth for the whole cluster, however few disks it has.
@@ -121,9 +124,21 @@ pub(crate) enum JobOutcome {
 #[derive(Debug)]
 struct JobsOfKind {
     chunks: BTreeSet<ChunkId>,
-    throttle: Throttle,
+    /// A token is a byte that a job may copy.
+    bandwidth: TokenBucket,
     meter: ThroughputMeter,
     failures: u64,
+}
+
+impl JobsOfKind {
+    /// Sets the bandwidth limit, where 0 means none, and adds tokens for the time that has passed.
+    fn refill(&mut self, bytes_per_s: u64, now: Instant) {
+        let limit = (bytes_per_s > 0).then(|| RateLimit {
+            per_second: bytes_per_s as f64,
+            burst: bytes_per_s as f64 * BANDWIDTH_BURST.as_secs_f64(),
+        });
+        self.bandwidth.update(limit, now);
+    }
 }
 
 /// The jobs in progress, with the limits and backoffs that planners must respect.
@@ -165,7 +180,7 @@ impl JobTable {
             jobs: BTreeMap::new(),
             kinds: std::array::from_fn(|_| JobsOfKind {
                 chunks: BTreeSet::new(),
-                throttle: Throttle::new(now),
+                bandwidth: TokenBucket::new(None, now),
                 meter: ThroughputMeter::default(),
                 failures: 0,
             }),
@@ -230,7 +245,7 @@ impl JobTable {
 
     /// Returns whether the bandwidth limit is exhausted.
     pub(crate) fn is_throttled(&self, kind: JobKind) -> bool {
-        self.kind(kind).throttle.is_empty()
+        self.kind(kind).bandwidth.is_empty()
     }
 
     /// Returns whether the cluster-wide limits allow another move. [`LoadTable::can_move`] checks
@@ -286,7 +301,7 @@ impl JobTable {
         Duration::try_from_secs_f64(bytes as f64 / bytes_per_s).ok()
     }
 
-    /// Applies the current limits and refills the throttles. Call this before a round of planning.
+    /// Applies the current limits and refills the token buckets. Call this before a round of planning.
     pub(crate) fn refill(&mut self, limits: RepairLimits, now: Instant) {
         self.limits = limits;
         // A small limit must not be rounded down to 0, which would mean no limit.
@@ -300,14 +315,13 @@ impl JobTable {
             (JobKind::Move, move_bytes_per_s),
             (JobKind::Compaction, compaction_bytes_per_s),
         ] {
-            self.kind_mut(kind).throttle.refill(bytes_per_s, now);
+            self.kind_mut(kind).refill(bytes_per_s, now);
         }
     }
 
     /// Like [`Self::refill`], for [`JobKind::Encoding`], whose limit grows with the cluster.
     pub(crate) fn refill_encoding(&mut self, bytes_per_s: u64, now: Instant) {
-        let throttle = &mut self.kind_mut(JobKind::Encoding).throttle;
-        throttle.refill(bytes_per_s, now);
+        self.kind_mut(JobKind::Encoding).refill(bytes_per_s, now);
     }
 
     /// Adds a job, unless the chunk already has one or is claimed. Only repairs and stripe jobs
@@ -342,7 +356,7 @@ impl JobTable {
         of_kind.chunks.insert(chunk);
         of_kind.meter.job_started(now);
         if !spec.is_urgent() {
-            of_kind.throttle.spend(spec.length());
+            of_kind.bandwidth.take(spec.length().into());
         }
         self.last_id += 1;
         let job = Job {

@@ -3,9 +3,13 @@
 //! Source: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog, 2015: drawing
 //! uniformly from the whole interval spreads the retries of many clients best. A tenth of the
 //! interval is kept as a minimum, so that a single client does not spin.
+//!
+//! The intervals come from `backon`. Its own jitter is not used, because it lengthens a delay by up
+//! to 100 %, which would exceed [`BackoffPolicy::max`].
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use rand::Rng;
 
 /// Shape of a retry schedule.
@@ -28,9 +32,10 @@ impl Default for BackoffPolicy {
 }
 
 /// Backoff state of one retry loop.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Backoff {
-    policy: BackoffPolicy,
+    /// The upper bounds of the coming delays.
+    ceilings: ExponentialBackoff,
     attempt: u32,
 }
 
@@ -38,7 +43,15 @@ impl Backoff {
     /// Creates the state before the first retry.
     #[must_use]
     pub fn new(policy: BackoffPolicy) -> Self {
-        Self { policy, attempt: 0 }
+        let ceilings = ExponentialBuilder::new()
+            .with_min_delay(policy.initial)
+            .with_max_delay(policy.max)
+            .without_max_times()
+            .build();
+        Self {
+            ceilings,
+            attempt: 0,
+        }
     }
 
     /// Number of delays returned so far.
@@ -49,11 +62,7 @@ impl Backoff {
 
     /// Returns the next delay, with jitter from `rng`.
     pub fn next_delay<R: Rng + ?Sized>(&mut self, rng: &mut R) -> Duration {
-        let ceiling = self
-            .policy
-            .initial
-            .saturating_mul(1 << self.attempt.min(20))
-            .min(self.policy.max);
+        let ceiling = self.ceilings.next().expect("the schedule has no end");
         self.attempt = self.attempt.saturating_add(1);
         let floor = ceiling / 10;
         floor + (ceiling - floor).mul_f64(rng.random::<f64>())

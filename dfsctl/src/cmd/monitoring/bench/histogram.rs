@@ -1,41 +1,45 @@
-//! A latency histogram of bounded size, with logarithmic buckets.
+//! The latencies of a benchmark, in a histogram of bounded size.
 
 use std::time::Duration;
 
-/// Ratio of the bounds of a bucket, and therefore the largest relative error of a quantile.
-const BUCKET_RATIO: f64 = 1.01;
+use hdrhistogram::Histogram;
 
-/// Counts latencies. Bucket `i` holds those of at most `BUCKET_RATIO^i` nanoseconds, so one hour
-/// needs 2,907 buckets.
-#[derive(Default)]
+/// Precision of the histogram in decimal digits: a quantile is at most 1 % too high.
+const SIGNIFICANT_DIGITS: u8 = 2;
+
+/// Counts latencies. The histogram grows to fit the longest one.
 pub(super) struct LatencyHistogram {
-    buckets: Vec<u64>,
+    nanoseconds: Histogram<u64>,
+    /// Exact, whereas the histogram rounds its maximum up.
     max: Duration,
+}
+
+impl Default for LatencyHistogram {
+    fn default() -> Self {
+        Self {
+            nanoseconds: Histogram::new(SIGNIFICANT_DIGITS).expect("the precision is supported"),
+            max: Duration::ZERO,
+        }
+    }
 }
 
 impl LatencyHistogram {
     pub(super) fn record(&mut self, latency: Duration) {
-        let nanoseconds = latency.as_secs_f64() * 1e9;
-        self.add(nanoseconds.max(1.0).log(BUCKET_RATIO).ceil() as usize, 1);
+        self.nanoseconds
+            .record(latency.as_nanos() as u64)
+            .expect("the histogram grows as needed");
         self.max = self.max.max(latency);
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        for (bucket, count) in other.buckets.iter().enumerate() {
-            self.add(bucket, *count);
-        }
+        self.nanoseconds
+            .add(&other.nanoseconds)
+            .expect("the histogram grows as needed");
         self.max = self.max.max(other.max);
     }
 
-    fn add(&mut self, bucket: usize, count: u64) {
-        if bucket >= self.buckets.len() {
-            self.buckets.resize(bucket + 1, 0);
-        }
-        self.buckets[bucket] += count;
-    }
-
     pub(super) fn count(&self) -> u64 {
-        self.buckets.iter().sum()
+        self.nanoseconds.len()
     }
 
     pub(super) fn max(&self) -> Duration {
@@ -44,14 +48,7 @@ impl LatencyHistogram {
 
     /// The latency that `fraction` of the operations did not exceed; zero if there were none.
     pub(super) fn quantile(&self, fraction: f64) -> Duration {
-        let rank = (self.count() as f64 * fraction).ceil() as u64;
-        let mut seen = 0;
-        let bucket = self.buckets.iter().position(|count| {
-            seen += count;
-            seen >= rank
-        });
-        let bound_ns = BUCKET_RATIO.powf(bucket.unwrap_or(0) as f64);
-        Duration::from_nanos(bound_ns as u64).min(self.max)
+        Duration::from_nanos(self.nanoseconds.value_at_quantile(fraction)).min(self.max)
     }
 }
 

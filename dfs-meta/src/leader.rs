@@ -426,7 +426,7 @@ impl Leader {
 pub(crate) async fn run_scan<R: Send + 'static>(
     scan: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, LeaderError> {
-    let result = dfs_rpc::sim_hooks::spawn_blocking(scan).await;
+    let result = dfs_rpc::platform::spawn_blocking(scan).await;
     result.map_err(|source| LeaderError::ScanFailed { source })
 }
 

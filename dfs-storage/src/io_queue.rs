@@ -289,7 +289,7 @@ impl IoQueue {
         });
         let span = tracing::Span::current();
         let job_slot = slot.clone();
-        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+        let task = dfs_rpc::platform::spawn_blocking(move || {
             let _guard = SlotGuard::begin(job_slot);
             span.in_scope(work)
         });

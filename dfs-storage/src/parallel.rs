@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dfs_rpc::sim_hooks;
+use dfs_rpc::platform;
 
 /// Minimum time to wait for a volume that has not finished.
 const TIMEOUT_MIN: Duration = Duration::from_secs(20);
@@ -26,7 +26,7 @@ pub(crate) fn map_with_timeout<T: Send + 'static, R: Send + 'static>(
     progress: impl Fn() -> u64,
 ) -> Vec<Option<R>> {
     // The simulation is single-threaded, and its disks do not hang.
-    if items.len() == 1 || sim_hooks::installed().is_some() {
+    if items.len() == 1 || platform::installed().is_some() {
         return items.into_iter().map(|item| Some(work(item))).collect();
     }
     map_within(TIMEOUT_MIN, items, work, is_useful, progress)

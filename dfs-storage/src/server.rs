@@ -191,7 +191,7 @@ impl StorageServer {
                 NodeDirs::open(&config.data_dir, &config.name)
                     .map(|dirs| (dirs.meta_addresses(), dirs.timeline_position(), dirs))
             };
-            dfs_rpc::sim_hooks::spawn_blocking(open)
+            dfs_rpc::platform::spawn_blocking(open)
                 .await
                 .expect("opening does not panic")?
         };
@@ -206,7 +206,7 @@ impl StorageServer {
         meta.update_voters(&[saved_addresses, addresses].concat());
         let scan = {
             let config = config.clone();
-            dfs_rpc::sim_hooks::spawn_blocking(move || open_volumes(&config, dirs))
+            dfs_rpc::platform::spawn_blocking(move || open_volumes(&config, dirs))
         };
         let registered_uuid = membership.map(|_| uuid);
         let scrubbers =
@@ -387,7 +387,7 @@ impl StorageServer {
 /// directories locked after the process has exited.
 pub async fn release(dirs: impl IntoIterator<Item = PathBuf>) {
     let unlock = |dir: PathBuf| {
-        dfs_rpc::sim_hooks::spawn_blocking(move || {
+        dfs_rpc::platform::spawn_blocking(move || {
             if let Err(error) = atomic_file::unlock_dir(&dir) {
                 tracing::warn!(disk = %dir.display(), %error, "cannot unlock a data directory; it stays locked until all threads have \
                  exited");

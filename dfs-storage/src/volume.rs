@@ -38,7 +38,7 @@ use dfs_process::{
     metrics::{self, Histogram},
 };
 use dfs_proto::v1::{IoClass, TimelinePosition};
-use dfs_rpc::sim_hooks;
+use dfs_rpc::platform;
 use dfs_types::{
     ChunkId, Uuid,
     disk_report::{DiskEvent, DiskEventKind},
@@ -854,7 +854,7 @@ impl<T: Send + 'static> Drop for MonitoredHandle<T> {
         // online volume. Only such a job can be abandoned, and a runtime thread must never block.
         let must_not_wait = call.1.is_none() || self.volume.check_online(&self.online).is_err();
         if must_not_wait && Handle::try_current().is_ok() {
-            drop(sim_hooks::spawn_blocking(move || drop(inner)));
+            drop(platform::spawn_blocking(move || drop(inner)));
         }
     }
 }

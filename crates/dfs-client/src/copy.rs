@@ -38,7 +38,7 @@ fn local_io_error(operation: &'static str, path: &Path, error: impl Into<io::Err
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    dfs_rpc::sim_hooks::spawn_blocking(work).await?
+    dfs_rpc::platform::spawn_blocking(work).await?
 }
 
 /// Runs `work` on a blocking thread. An error is reported as a failure of `operation` on the local
@@ -48,6 +48,6 @@ async fn run_local<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    let result = dfs_rpc::sim_hooks::spawn_blocking(work).await?;
+    let result = dfs_rpc::platform::spawn_blocking(work).await?;
     result.map_err(|error| local_io_error(operation, path, error))
 }

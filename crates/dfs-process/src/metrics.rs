@@ -23,19 +23,21 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-pub use collector::{MetricWriter, register_collector};
-pub use latency::{LatencyFamily, latency_family, latency_histogram};
+use dfs_rpc::{
+    platform,
+    transport::{self, Listener},
+};
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
     registry::Registry,
 };
-pub use rpc::{InflightRpc, RpcMetricsLayer, RpcObserver};
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
-use dfs_rpc::{
-    sim_hooks,
-    transport::{self, Listener},
+pub use self::{
+    collector::{MetricWriter, register_collector},
+    latency::{LatencyFamily, latency_family, latency_histogram},
+    rpc::{InflightRpc, RpcMetricsLayer, RpcObserver},
 };
 
 /// Content type of the OpenMetrics text format.
@@ -141,7 +143,7 @@ async fn serve_on(
 /// to one blocking thread.
 async fn scrape(registry: Arc<Mutex<Registry>>) -> Response {
     let registry = registry.lock_owned().await;
-    match sim_hooks::spawn_blocking(move || encode_text(&registry)).await {
+    match platform::spawn_blocking(move || encode_text(&registry)).await {
         Ok(Ok(text)) => ([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         failed => {
             tracing::error!(?failed, "cannot encode metrics");

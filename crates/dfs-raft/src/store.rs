@@ -228,7 +228,7 @@ fn database_hint(error: &DatabaseError) -> &'static str {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    dfs_rpc::sim_hooks::spawn_blocking(work).await?
+    dfs_rpc::platform::spawn_blocking(work).await?
 }
 
 impl From<StoreError> for io::Error {

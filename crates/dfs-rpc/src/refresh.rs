@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::{leader::LeaderClient, security::Credentials, sim_hooks::spawn_blocking};
+use crate::{leader::LeaderClient, platform::spawn_blocking, security::Credentials};
 
 /// Interval between the polls of a server, and after a failed poll. Together with
 /// [`REFRESH_TIMEOUT`], it bounds the time until a revocation takes effect.

@@ -41,28 +41,32 @@ use tonic::{
 use tower::layer::util::{Identity, Stack};
 use tower_service::Service;
 
+pub(crate) use self::authorization::{REQUEST_OVERHEAD_BYTES, authorize_caller};
+use self::{
+    admission::{ConnectionLimits, ConnectionSlot, ConnectionTable},
+    authorization::ConnectionPeer,
+    connection::Probation,
+};
+pub use self::{
+    authorization::{
+        AuthorizationLayer, AuthorizationService, ConnectionInfo, RequestCharge, RequestMemory,
+        SourceAddress,
+    },
+    connection::Connection,
+    framed::{FRAMED_DATA_BYTES_MAX, Frame, FrameHead, FramedConnection},
+    framed_pool::{FramedCall, FramedPool, FramedPoolSlot},
+    refusals::ConnectionRefusals,
+};
 use crate::{
     multiplex::Multiplexer,
+    platform::{self, SimIncoming},
     request_id::{RequestId, RpcSpanLayer},
     security::{
         Caller, ConnectionCutoff, Credentials, DataEncryption, Dialer,
         tls::{self, HandshakeError, Protocol, SecuredStream, Socket},
     },
-    sim_hooks::{self, SimIncoming},
     stall_timeout::{IDLE_TIMEOUT, TrafficCounter},
 };
-use admission::{ConnectionLimits, ConnectionSlot, ConnectionTable};
-use authorization::ConnectionPeer;
-pub use authorization::{
-    AuthorizationLayer, AuthorizationService, ConnectionInfo, RequestCharge, RequestMemory,
-    SourceAddress,
-};
-pub(crate) use authorization::{REQUEST_OVERHEAD_BYTES, authorize_caller};
-pub use connection::Connection;
-use connection::Probation;
-pub use framed::{FRAMED_DATA_BYTES_MAX, Frame, FrameHead, FramedConnection};
-pub use framed_pool::{FramedCall, FramedPool, FramedPoolSlot};
-pub use refusals::ConnectionRefusals;
 
 /// Maximum HTTP/2 frame size in bytes. The protocol's default of 16 KiB costs a third of the
 /// throughput. However, pings queue behind a whole frame, so on a slow link larger frames would
@@ -280,7 +284,7 @@ impl Connector {
     }
 
     async fn open_socket(&self, uri: http::Uri) -> Result<Socket, ConnectError> {
-        if let Some(hooks) = sim_hooks::installed() {
+        if let Some(hooks) = platform::installed() {
             return Ok(hooks.connect(&self.address).await?);
         }
         let mut connector = HttpConnector::new();
@@ -420,7 +424,7 @@ pub struct BoundSocket {
 /// # Errors
 /// Fails if the address is in use or is not local.
 pub fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
-    if sim_hooks::installed().is_some() {
+    if platform::installed().is_some() {
         return Ok(BoundSocket {
             address,
             socket: None,
@@ -459,7 +463,7 @@ impl BoundSocket {
 /// # Errors
 /// Fails if the address is in use or is not local.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
-    match sim_hooks::installed() {
+    match platform::installed() {
         None => TcpListener::bind(address).await.map(Listener::Tcp),
         Some(hooks) => Ok(Listener::Simulated(address, hooks.listen(address)?)),
     }

@@ -300,7 +300,7 @@ impl KernelState {
             .iter()
             .map(|(loan, _)| loan.file.is_some_and(&may_drop));
         let unused: Vec<_> = unused.collect();
-        let expiry = dfs_rpc::sim_hooks::spawn_blocking(move || {
+        let expiry = dfs_rpc::platform::spawn_blocking(move || {
             let recall = |(name, is_unused): (&DentryName, bool)| {
                 if is_unused && !kernel.has_submounts() {
                     kernel.drop_entry(name.dir, &name.name);
@@ -423,7 +423,7 @@ impl KernelState {
             return;
         };
         let size_corrections = Arc::clone(&self.size_corrections);
-        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+        let task = dfs_rpc::platform::spawn_blocking(move || {
             // The check runs on the blocking thread, so that the notification follows it
             // immediately. If the task waited for a thread after the check, a size correction could
             // begin in between.

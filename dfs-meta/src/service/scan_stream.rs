@@ -29,7 +29,7 @@ where
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         while !responses.is_closed() {
-            let stepped = dfs_rpc::sim_hooks::spawn_blocking(move || {
+            let stepped = dfs_rpc::platform::spawn_blocking(move || {
                 let flow = step(ScanBudget::new(STEP_TIME_MAX));
                 (step, flow)
             });

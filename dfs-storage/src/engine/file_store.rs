@@ -324,7 +324,7 @@ impl FileStore {
         // If the chunk was deleted meanwhile, this is the last reference to its file. Closing the
         // file then frees its blocks, which is disk I/O and must not run on this thread.
         if let Some(last) = Arc::into_inner(chunk) {
-            drop(dfs_rpc::sim_hooks::spawn_blocking(move || drop(last)));
+            drop(dfs_rpc::platform::spawn_blocking(move || drop(last)));
         }
         result
     }

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_rpc::sim_hooks;
+use dfs_rpc::platform;
 use dfs_types::checksum::BlockVerifier;
 
 use super::{
@@ -236,7 +236,7 @@ impl UnsyncedChunkFile {
         };
         // Sync the files concurrently, so that they share one flush of the disk's write cache.
         // Sequential syncs would need one flush each.
-        let synced = sim_hooks::map_concurrently(&files, |file| {
+        let synced = platform::map_concurrently(&files, |file| {
             file.sync()?;
             Ok((file.tmp.path.as_path(), &file.info))
         });

@@ -8,7 +8,7 @@
 use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use dfs_proto::v1::IoClass;
-use dfs_rpc::sim_hooks::BlockingTask;
+use dfs_rpc::platform::BlockingTask;
 use dfs_types::{ChunkId, Uuid, disk_report::DiskEventKind};
 use tokio::time::{sleep, timeout};
 
@@ -94,7 +94,7 @@ async fn monitor(node: Arc<StorageNode>, scrubber: Arc<Scrubber>, uuid: Uuid, in
 
 fn probe(volume: &Arc<Volume>, uuid: Uuid, kind: ProbeKind) -> ProbeHandle {
     let volume = volume.clone();
-    dfs_rpc::sim_hooks::spawn_blocking(move || volume.probe(uuid, kind))
+    dfs_rpc::platform::spawn_blocking(move || volume.probe(uuid, kind))
 }
 
 /// Waits for a probe. On timeout the probe is kept for the next round, because a new one would hang
@@ -169,7 +169,7 @@ async fn bring_online(node: &Arc<StorageNode>, scrubber: &Arc<Scrubber>, uuid: U
     let membership = node.membership();
     let recovery = {
         let scrubber = scrubber.clone();
-        dfs_rpc::sim_hooks::spawn_blocking(move || {
+        dfs_rpc::platform::spawn_blocking(move || {
             scrubber.volume().bring_online(uuid, &name, membership)?;
             scrubber.reload();
             Ok::<(), VolumeError>(())

@@ -14,8 +14,8 @@ use dfs_meta::leader;
 use dfs_proto::v1::{self, log_administer::Action};
 use dfs_raft::RaftHandle;
 use dfs_rpc::{
+    platform::{SimConnecting, SimHooks, SimIncoming},
     security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
-    sim_hooks::{SimConnecting, SimHooks, SimIncoming},
 };
 use dfs_storage::{
     engine::inspect::{self, ReplicaKind, ReplicaLocation},

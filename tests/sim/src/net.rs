@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use dfs_rpc::sim_hooks::{SimConnecting, SimConnection, SimIncoming};
+use dfs_rpc::platform::{SimConnecting, SimConnection, SimIncoming};
 use dfs_test_model::rng::Rng;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},

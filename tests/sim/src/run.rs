@@ -226,7 +226,7 @@ static INSTALL: Once = Once::new();
 pub fn run(settings: &RunSettings) -> RunReport {
     INSTALL.call_once(|| {
         assert!(shim::installed() > 0);
-        dfs_rpc::sim_hooks::install(&SimulatedMachine);
+        dfs_rpc::platform::install(&SimulatedMachine);
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             // A process that is dead in the simulation may still execute some code. Panics in that

@@ -76,7 +76,7 @@ impl HashPool {
             .acquire_owned()
             .await
             .expect("never closed");
-        let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+        let task = dfs_rpc::platform::spawn_blocking(move || {
             let out = work();
             drop(permit);
             out

@@ -87,7 +87,7 @@ impl Dfs {
     /// [`Error::Credentials`] if the file is unusable, or as [`Dfs::connect_with`].
     pub async fn connect(credentials: impl AsRef<Path>) -> Result<Self, Error> {
         let path = credentials.as_ref().to_owned();
-        let credentials = dfs_rpc::sim_hooks::spawn_blocking(move || Credentials::load(&path))
+        let credentials = dfs_rpc::platform::spawn_blocking(move || Credentials::load(&path))
             .await?
             .map_err(|error| Error::Credentials(Arc::new(error)))?;
         Self::connect_with(Options::new(credentials.meta_addresses(), credentials)).await

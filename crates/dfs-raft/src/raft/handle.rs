@@ -180,7 +180,7 @@ impl RaftHandle {
         f: impl FnOnce(&MetaState) -> R + Send + 'static,
     ) -> Result<R, RpcError> {
         let state = self.read_linearizable(MetaState::clone).await?;
-        let done = dfs_rpc::sim_hooks::spawn_blocking(move || catch_store_fault(|| f(&state)));
+        let done = dfs_rpc::platform::spawn_blocking(move || catch_store_fault(|| f(&state)));
         done.await.map_err(|error| {
             RpcError::new(
                 ErrorCode::Internal,

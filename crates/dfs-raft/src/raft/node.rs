@@ -59,7 +59,7 @@ impl RaftNode {
         Box::pin(async move {
             settings.check()?;
             let opening = settings.clone();
-            let opened = dfs_rpc::sim_hooks::spawn_blocking(move || open(&opening)).await;
+            let opened = dfs_rpc::platform::spawn_blocking(move || open(&opening)).await;
             let OpenedStorage {
                 dir,
                 log,

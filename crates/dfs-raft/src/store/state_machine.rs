@@ -26,7 +26,7 @@ use std::{
 
 use dfs_fsm::{Invalidation, MetaState};
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_rpc::sim_hooks::spawn_blocking;
+use dfs_rpc::platform::spawn_blocking;
 use dfs_types::SessionId;
 use futures::{Stream, StreamExt as _};
 use openraft::{

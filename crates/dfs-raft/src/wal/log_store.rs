@@ -404,7 +404,7 @@ impl LogStore {
             return Ok(Ok(cached_entries));
         }
         let wal = self.shared.wal.clone();
-        let disk_entries = dfs_rpc::sim_hooks::spawn_blocking(move || wal.read(from, cached_from))
+        let disk_entries = dfs_rpc::platform::spawn_blocking(move || wal.read(from, cached_from))
             .await
             .map_err(io::Error::other)?;
         let disk_entries = match disk_entries {

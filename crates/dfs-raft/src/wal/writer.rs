@@ -18,7 +18,7 @@ use std::{
 };
 
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_rpc::sim_hooks;
+use dfs_rpc::platform;
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -182,7 +182,7 @@ impl WalWriter {
             progress: progress.clone(),
             failure: None,
         };
-        if sim_hooks::installed().is_some() {
+        if platform::installed().is_some() {
             return Ok(Self {
                 queue,
                 progress,
@@ -216,7 +216,7 @@ impl WalWriter {
         })?;
         if let Executor::Simulated(shared_writer) = &self.executor {
             let shared_writer = shared_writer.clone();
-            drop(sim_hooks::spawn_blocking(move || {
+            drop(platform::spawn_blocking(move || {
                 let (thread, requests) = &mut *shared_writer.lock();
                 thread.poll(requests);
             }));

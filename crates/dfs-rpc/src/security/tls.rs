@@ -44,7 +44,7 @@ use super::{
     trust::{AuthenticationError, TrustStore},
     wall_clock_ns,
 };
-use crate::sim_hooks::SimConnection;
+use crate::platform::SimConnection;
 
 /// Starts the message of an `Unauthenticated` error that this side, not the server, has raised.
 pub(crate) const UNTRUSTED_SERVER: &str = "cannot trust the";

@@ -111,7 +111,7 @@ impl ShortCircuitReader {
             if !expired.is_empty() {
                 // The last close of a deleted file frees its blocks, which is disk I/O. The task
                 // fails only if the runtime shuts down, which also drops the files.
-                let _ = dfs_rpc::sim_hooks::spawn_blocking(move || drop(expired)).await;
+                let _ = dfs_rpc::platform::spawn_blocking(move || drop(expired)).await;
             }
         }
     }
@@ -324,7 +324,7 @@ impl NodeAccess {
         let run = async {
             let permit = self.threads.clone().acquire_owned().await;
             let permit = permit.expect("the semaphore is never closed");
-            let task = dfs_rpc::sim_hooks::spawn_blocking(move || {
+            let task = dfs_rpc::platform::spawn_blocking(move || {
                 let _permit = permit;
                 work()
             });

@@ -154,7 +154,7 @@ impl LocalNode {
         update: impl FnOnce(&DataDir) -> Result<(), DataDirError> + Send + 'static,
     ) -> Result<(), RaftNodeError> {
         let dir = self.dir.clone();
-        Ok(dfs_rpc::sim_hooks::spawn_blocking(move || update(&dir)).await??)
+        Ok(dfs_rpc::platform::spawn_blocking(move || update(&dir)).await??)
     }
 
     /// Durably makes this node part of `cluster`, which the node `source` has reported.

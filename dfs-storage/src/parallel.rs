@@ -3,7 +3,6 @@
 
 use std::{
     sync::{Arc, mpsc},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -25,8 +24,7 @@ pub(crate) fn map_with_timeout<T: Send + 'static, R: Send + 'static>(
     is_useful: impl Fn(&R) -> bool,
     progress: impl Fn() -> u64,
 ) -> Vec<Option<R>> {
-    // The simulation is single-threaded, and its disks do not hang.
-    if items.len() == 1 || platform::installed().is_some() {
+    if items.len() == 1 {
         return items.into_iter().map(|item| Some(work(item))).collect();
     }
     map_within(TIMEOUT_MIN, items, work, is_useful, progress)
@@ -46,7 +44,8 @@ fn map_within<T: Send + 'static, R: Send + 'static>(
         let sender = sender.clone();
         let work = work.clone();
         // Sending fails if the item has timed out.
-        thread::spawn(move || drop(sender.send((index, work(item)))));
+        let run = move || drop(sender.send((index, work(item))));
+        platform::current().spawn_thread(Box::new(run));
     }
     drop(sender);
     let started = Instant::now();
@@ -79,6 +78,8 @@ fn map_within<T: Send + 'static, R: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
     use super::*;
 
     #[test]

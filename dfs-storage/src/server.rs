@@ -13,10 +13,11 @@ use dfs_proto::v1::DeregisterNodeRequest;
 use dfs_rpc::{
     backoff::BackoffPolicy,
     leader::{EndpointError, LeaderClient, LeaderOptions},
+    platform::Listener,
     refresh,
     security::{Credentials, CredentialsError, Dialer},
     server::Router,
-    transport::{self, Listener},
+    transport,
 };
 use tokio::{
     task::JoinHandle,
@@ -213,7 +214,7 @@ impl StorageServer {
             startup_ping::ping_during(&meta, registered_uuid, engine::scan_progress, scan)
                 .await
                 .expect("opening does not panic")?;
-        let listener = bound_socket.listen().await.map_err(listen_error)?;
+        let listener = bound_socket.listen().map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         let transfers = ChunkTransferOptions {
             stall: config.stall_timeout.0,
@@ -487,7 +488,7 @@ fn advertised_address(config: &Config, address: SocketAddr) -> String {
 fn serve(
     writes: &Arc<WritePath>,
     meta: &Arc<LeaderClient>,
-    listener: Listener,
+    listener: Box<dyn Listener>,
     config: &Config,
     rpc_metrics: RpcMetricsLayer,
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {

@@ -24,8 +24,8 @@ use axum::{
     routing::get,
 };
 use dfs_rpc::{
-    platform,
-    transport::{self, Listener},
+    platform::{self, Listener},
+    transport,
 };
 pub use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -103,7 +103,7 @@ async fn serve_routes(address: SocketAddr, routes: Router, stop: impl Future<Out
     }
 }
 
-async fn listen(address: SocketAddr) -> Listener {
+async fn listen(address: SocketAddr) -> Box<dyn Listener> {
     let mut attempts = 0_u32;
     loop {
         match transport::listen(address).await {
@@ -124,7 +124,7 @@ async fn listen(address: SocketAddr) -> Listener {
 }
 
 async fn serve_on(
-    listener: Listener,
+    listener: Box<dyn Listener>,
     routes: Router,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {

@@ -22,18 +22,16 @@ use std::{
 };
 
 use dfs_proto::status::RpcError;
-use dfs_types::{ErrorCode, error::is_resource_exhausted, ports};
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use dfs_types::{ErrorCode, ports};
+use hyper_util::rt::TokioIo;
 use lru::LruCache;
 use parking_lot::Mutex;
-use socket2::SockRef;
 use tokio::{
-    net::{TcpListener, TcpSocket},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{Instant, timeout},
 };
-use tokio_stream::{StreamExt as _, wrappers::TcpListenerStream};
+use tokio_stream::StreamExt as _;
 use tonic::{
     body::Body,
     transport::{Endpoint, Server, channel::ResponseFuture},
@@ -59,11 +57,11 @@ pub use self::{
 };
 use crate::{
     multiplex::Multiplexer,
-    platform::{self, SimIncoming},
+    platform::{self, BoundSocket, ConnectError, Listener, Socket},
     request_id::{RequestId, RpcSpanLayer},
     security::{
         Caller, ConnectionCutoff, Credentials, DataEncryption, Dialer,
-        tls::{self, HandshakeError, Protocol, SecuredStream, Socket},
+        tls::{self, HandshakeError, Protocol, SecuredStream},
     },
     stall_timeout::{IDLE_TIMEOUT, TrafficCounter},
 };
@@ -87,11 +85,6 @@ const KEEPALIVE_TIMEOUT_BEHIND_CHUNKS: Duration = Duration::from_secs(30);
 /// How often an active connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// `TCP_NOTSENT_LOWAT`: unsent bytes that the kernel buffers per connection. With a buffer of
-/// megabytes, a slow link would appear stalled while it drains, and pings and small requests would
-/// queue behind it.
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
-
 /// Timeout of the TLS handshake: a frozen peer is detected as quickly as on an open connection.
 const HANDSHAKE_TIMEOUT: Duration = IDLE_TIMEOUT;
 /// How long a connection without a valid certificate may stay open: enough to join the cluster or
@@ -99,18 +92,6 @@ const HANDSHAKE_TIMEOUT: Duration = IDLE_TIMEOUT;
 const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(5);
 /// Concurrent requests per connection.
 const STREAMS_MAX: u32 = 4096;
-
-/// Delay after an accept fails for lack of descriptors or memory. The connection stays in the
-/// backlog, so an immediate retry would busy-loop.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// Minimum interval between warnings about such failures.
-const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The listen backlog, the same as for [`TcpListener::bind`].
-const BACKLOG: u32 = 1024;
-
-/// Boxed because the connector's error type is private.
-type ConnectError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An unusable network address.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -245,22 +226,19 @@ impl Connector {
         Channel {
             multiplexer: Arc::default(),
             unread_bytes: Arc::new(Semaphore::new(UNREAD_BYTES_MAX as usize)),
-            inner: endpoint.connect_with_connector_lazy(tower::service_fn(move |uri| {
+            inner: endpoint.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
                 let connector = connector.clone();
                 async move {
-                    let connection = connector.connect(uri, Protocol::Grpc).await;
+                    let connection = connector.connect(Protocol::Grpc).await;
                     connection.map(TokioIo::new)
                 }
             })),
         }
     }
 
-    async fn connect(
-        &self,
-        uri: http::Uri,
-        protocol: Protocol,
-    ) -> Result<Connection, ConnectError> {
-        let socket = timeout(self.connect_timeout, self.open_socket(uri))
+    async fn connect(&self, protocol: Protocol) -> Result<Connection, ConnectError> {
+        let connecting = platform::current().connect(&self.address, self.connect_timeout);
+        let socket = timeout(self.connect_timeout, connecting)
             .await
             .map_err(|_| timed_out("the connection attempt timed out"))??;
         let cutoff = Arc::new(ConnectionCutoff::default());
@@ -281,19 +259,6 @@ impl Connector {
                 Err(error.into())
             }
         }
-    }
-
-    async fn open_socket(&self, uri: http::Uri) -> Result<Socket, ConnectError> {
-        if let Some(hooks) = platform::installed() {
-            return Ok(hooks.connect(&self.address).await?);
-        }
-        let mut connector = HttpConnector::new();
-        connector.set_nodelay(true);
-        // Divided among the addresses of the host name.
-        connector.set_connect_timeout(Some(self.connect_timeout));
-        let stream = connector.call(uri).await?.into_inner();
-        SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-        Ok(Box::new(stream))
     }
 }
 
@@ -410,90 +375,21 @@ pub fn server() -> Server<Stack<RpcSpanLayer, Stack<AuthorizationLayer, Identity
         .layer(RpcSpanLayer)
 }
 
-/// A socket that is bound but not listening: connections are refused until [`BoundSocket::listen`].
-#[derive(Debug)]
-pub struct BoundSocket {
-    address: SocketAddr,
-    /// `None` in the simulation, whose network has no such state.
-    socket: Option<TcpSocket>,
-}
-
 /// Binds `address` without listening, so that a process detects an unavailable address before it
 /// modifies any state.
 ///
 /// # Errors
 /// Fails if the address is in use or is not local.
-pub fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
-    if platform::installed().is_some() {
-        return Ok(BoundSocket {
-            address,
-            socket: None,
-        });
-    }
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
-    // As in `TcpListener::bind`: connections of an earlier process in TIME_WAIT must not block the
-    // address.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(BoundSocket {
-        address,
-        socket: Some(socket),
-    })
-}
-
-impl BoundSocket {
-    /// Starts listening.
-    ///
-    /// # Errors
-    /// Fails if another process has bound the same address and listened first.
-    pub async fn listen(self) -> io::Result<Listener> {
-        match self.socket {
-            Some(socket) => socket.listen(BACKLOG).map(Listener::Tcp),
-            None => listen(self.address).await,
-        }
-    }
+pub fn bind(address: SocketAddr) -> io::Result<Box<dyn BoundSocket>> {
+    platform::current().bind(address)
 }
 
 /// Listens on `address`.
 ///
 /// # Errors
 /// Fails if the address is in use or is not local.
-pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
-    match platform::installed() {
-        None => TcpListener::bind(address).await.map(Listener::Tcp),
-        Some(hooks) => Ok(Listener::Simulated(address, hooks.listen(address)?)),
-    }
-}
-
-/// A listener, whose connections are accepted through [`incoming`].
-pub enum Listener {
-    /// On the real network.
-    Tcp(TcpListener),
-    /// On a simulated network.
-    Simulated(SocketAddr, SimIncoming),
-}
-
-impl Listener {
-    /// Returns the local address.
-    ///
-    /// # Errors
-    /// Fails if getsockname(2) fails.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        match self {
-            Self::Tcp(listener) => listener.local_addr(),
-            Self::Simulated(address, _) => Ok(*address),
-        }
-    }
-}
-
-impl From<TcpListener> for Listener {
-    fn from(listener: TcpListener) -> Self {
-        Self::Tcp(listener)
-    }
+pub async fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+    platform::current().listen(address).await
 }
 
 /// A stream of accepted connections, for [`Server::serve_with_incoming_shutdown`]. Dropping it
@@ -504,7 +400,7 @@ pub type Incoming = Pin<Box<dyn tokio_stream::Stream<Item = io::Result<Connectio
 /// [`server`] accepts on them has its [`Caller`] and the connection's [`TrafficCounter`] in its
 /// extensions.
 pub fn incoming(
-    listener: impl Into<Listener>,
+    listener: impl Into<Box<dyn Listener>>,
     credentials: &Credentials,
     encryption: DataEncryption,
 ) -> Incoming {
@@ -515,7 +411,7 @@ pub fn incoming(
 
 /// Like [`incoming`], but also accepts framed connections, and passes each to `serve_framed`.
 pub fn incoming_with_framed(
-    listener: impl Into<Listener>,
+    listener: impl Into<Box<dyn Listener>>,
     credentials: &Credentials,
     encryption: DataEncryption,
     mut serve_framed: impl FnMut(FramedConnection) + Send + 'static,
@@ -533,7 +429,7 @@ pub fn incoming_with_framed(
 }
 
 fn accept_connections(
-    listener: Listener,
+    listener: Box<dyn Listener>,
     credentials: &Credentials,
     protocols: &'static [Protocol],
     encryption: DataEncryption,
@@ -562,7 +458,7 @@ fn accept_connections(
 /// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the oldest
 /// one of the address that has the most.
 pub fn incoming_plain(
-    listener: impl Into<Listener>,
+    listener: impl Into<Box<dyn Listener>>,
     connections_max: usize,
     age_max: Duration,
 ) -> Incoming {
@@ -646,67 +542,21 @@ impl AcceptedSocket {
     }
 }
 
-/// Accepts sockets within `limits`. `TCP_NODELAY` is set here, because tonic only sets it on its own
-/// listeners.
+/// Accepts sockets within `limits`.
 fn accept_sockets(
-    listener: Listener,
+    listener: Box<dyn Listener>,
     limits: ConnectionLimits,
 ) -> Pin<Box<dyn tokio_stream::Stream<Item = io::Result<AcceptedSocket>> + Send>> {
     let table = ConnectionTable::new(limits);
-    let admit = move |socket, address: Option<SocketAddr>| {
+    Box::pin(listener.into_sockets().map(move |accepted| {
+        let (socket, address) = accepted?;
         let cutoff = Arc::new(ConnectionCutoff::default());
         let slot = table.admit(address.map(|address| address.ip()), cutoff.clone());
-        AcceptedSocket {
+        Ok(AcceptedSocket {
             socket,
             address,
             cutoff,
             slot,
-        }
-    };
-    match listener {
-        Listener::Tcp(listener) => {
-            let streams = throttle_on_exhaustion(TcpListenerStream::new(listener));
-            let sockets = streams.map(move |stream| {
-                let stream = stream?;
-                stream.set_nodelay(true)?;
-                let address = stream.peer_addr()?;
-                Ok(admit(Box::new(stream), Some(address)))
-            });
-            // An evicted connection releases its descriptor only when its task runs.
-            Box::pin(sockets.then(async |accepted| {
-                tokio::task::yield_now().await;
-                accepted
-            }))
-        }
-        Listener::Simulated(_, links) => Box::pin(links.map(move |link| Ok(admit(link?, None)))),
-    }
-}
-
-/// Pauses after each accept that fails because of a resource limit.
-fn throttle_on_exhaustion<T>(
-    accepted: impl tokio_stream::Stream<Item = io::Result<T>>,
-) -> impl tokio_stream::Stream<Item = io::Result<T>> {
-    let mut last_warning = None::<Instant>;
-    accepted.then(move |accepted| {
-        let exhaustion_error = accepted
-            .as_ref()
-            .err()
-            .filter(|error| is_resource_exhausted(error));
-        if let Some(error) = exhaustion_error
-            && last_warning.is_none_or(|at| at.elapsed() >= ACCEPT_WARNING_INTERVAL)
-        {
-            tracing::warn!(
-                %error,
-                "cannot accept connections; raise the open file limit (LimitNOFILE= in systemd)"
-            );
-            last_warning = Some(Instant::now());
-        }
-        let pause = exhaustion_error.map(|_| tokio::time::sleep(ACCEPT_PAUSE));
-        async move {
-            if let Some(pause) = pause {
-                pause.await;
-            }
-            accepted
-        }
-    })
+        })
+    }))
 }

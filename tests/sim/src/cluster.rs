@@ -13,10 +13,7 @@ use dfs_fsm::{Command, FileExtent, MetaState};
 use dfs_meta::leader;
 use dfs_proto::v1::{self, log_administer::Action};
 use dfs_raft::RaftHandle;
-use dfs_rpc::{
-    platform::{SimConnecting, SimHooks, SimIncoming},
-    security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials},
-};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_storage::{
     engine::inspect::{self, ReplicaKind, ReplicaLocation},
     report::heartbeat::HeartbeatInterceptor,
@@ -34,7 +31,6 @@ use crate::{
     admin::{self, Administrator, ClusterLayout},
     false_reports::FalseReports,
     hardware::StorageHardware,
-    net,
     oracle::ranges::CELL_BYTES,
     run::Defect,
     workload::{
@@ -63,24 +59,6 @@ pub(crate) const SSD_NODES: u32 = 3;
 
 /// Added to the last byte of a node's address to get that of its duplicate.
 const DUPLICATE_HOST_OFFSET: u32 = 100;
-
-/// Forwards all requests to the world that controls the calling thread.
-#[derive(Debug)]
-pub(crate) struct SimulatedMachine;
-
-impl SimHooks for SimulatedMachine {
-    fn connect(&self, address: &str) -> SimConnecting {
-        net::connect(address)
-    }
-
-    fn listen(&self, address: SocketAddr) -> std::io::Result<SimIncoming> {
-        net::listen(address)
-    }
-
-    fn disk_delay(&self) -> Duration {
-        World::with(World::disk_delay).unwrap_or_default()
-    }
-}
 
 /// Kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

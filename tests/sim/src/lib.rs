@@ -14,6 +14,7 @@ mod mount;
 mod net;
 mod operator;
 mod oracle;
+mod platform;
 mod run;
 mod shim;
 mod stale_reader;

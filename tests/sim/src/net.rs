@@ -15,13 +15,13 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use dfs_rpc::platform::{SimConnecting, SimConnection, SimIncoming};
+use dfs_rpc::platform::{self, IncomingSockets, Listener};
 use dfs_test_model::rng::Rng;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,
 };
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_stream::{StreamExt as _, wrappers::UnboundedReceiverStream};
 
 use crate::world::{MS, NodeIndex, Ns, World};
 
@@ -58,7 +58,7 @@ struct End {
     writer: Option<Waker>,
 }
 
-type Acceptor = mpsc::UnboundedSender<io::Result<Box<dyn SimConnection>>>;
+type Acceptor = mpsc::UnboundedSender<platform::Socket>;
 
 /// All connections.
 #[derive(Debug)]
@@ -515,55 +515,68 @@ impl Drop for Socket {
     }
 }
 
+/// The receiving end of an [`Acceptor`].
+struct SimulatedListener {
+    address: SocketAddr,
+    sockets: mpsc::UnboundedReceiver<platform::Socket>,
+}
+
+impl Listener for SimulatedListener {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+
+    fn into_sockets(self: Box<Self>) -> IncomingSockets {
+        Box::pin(UnboundedReceiverStream::new(self.sockets).map(|socket| Ok((socket, None))))
+    }
+}
+
 /// Listens on an address of the current machine.
-pub(crate) fn listen(address: SocketAddr) -> io::Result<SimIncoming> {
-    let (sender, receiver) = mpsc::unbounded_channel();
+pub(crate) fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+    let (sender, sockets) = mpsc::unbounded_channel();
     let listening = World::with(|world| {
         let node = world.current().expect("a node listens");
         world.net().listeners.insert(address, (node, sender));
     });
     listening.ok_or_else(|| io::Error::other("outside of the simulation"))?;
-    Ok(Box::pin(UnboundedReceiverStream::new(receiver)))
+    Ok(Box::new(SimulatedListener { address, sockets }))
 }
 
 /// Connects the current machine to an address.
-pub(crate) fn connect(address: &str) -> SimConnecting {
-    let address: Result<SocketAddr, _> = address.parse();
-    Box::pin(async move {
-        let address = address.map_err(io::Error::other)?;
-        for _ in 0..CONNECT_TRIES {
-            let route = World::with(|world| {
-                let mut net = world.net();
-                let from = world.current()?;
-                let to = *net.hosts.get(&address.ip())?;
-                let reachable = !net.is_cut(from, to)
-                    && !net.is_cut(to, from)
-                    && !net.powered_off_nodes.contains(&to);
-                Some((reachable, net.delay(from, to)))
-            });
-            let Some((reachable, delay)) = route.flatten() else {
-                return Err(io::ErrorKind::HostUnreachable.into());
-            };
-            if !reachable {
-                tokio::time::sleep(CONNECT_RETRY).await;
-                continue;
-            }
-            tokio::time::sleep(std::time::Duration::from_nanos(2 * delay)).await;
-            let connected = World::with(|world| {
-                let mut net = world.net();
-                let from = world.current()?;
-                let (to, acceptor) = net.listeners.get(&address).cloned()?;
-                let (near, far) = net.open(from, to);
-                world.mark_runnable(to);
-                drop(net);
-                acceptor.send(Ok(Box::new(far))).ok()?;
-                Some(near)
-            });
-            return match connected.flatten() {
-                Some(socket) => Ok(Box::new(socket) as Box<dyn SimConnection>),
-                None => Err(io::ErrorKind::ConnectionRefused.into()),
-            };
+pub(crate) async fn connect(address: &str) -> io::Result<platform::Socket> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    for _ in 0..CONNECT_TRIES {
+        let route = World::with(|world| {
+            let mut net = world.net();
+            let from = world.current()?;
+            let to = *net.hosts.get(&address.ip())?;
+            let reachable = !net.is_cut(from, to)
+                && !net.is_cut(to, from)
+                && !net.powered_off_nodes.contains(&to);
+            Some((reachable, net.delay(from, to)))
+        });
+        let Some((reachable, delay)) = route.flatten() else {
+            return Err(io::ErrorKind::HostUnreachable.into());
+        };
+        if !reachable {
+            tokio::time::sleep(CONNECT_RETRY).await;
+            continue;
         }
-        Err(io::ErrorKind::TimedOut.into())
-    })
+        tokio::time::sleep(std::time::Duration::from_nanos(2 * delay)).await;
+        let connected = World::with(|world| {
+            let mut net = world.net();
+            let from = world.current()?;
+            let (to, acceptor) = net.listeners.get(&address).cloned()?;
+            let (near, far) = net.open(from, to);
+            world.mark_runnable(to);
+            drop(net);
+            acceptor.send(Box::new(far)).ok()?;
+            Some(near)
+        });
+        return match connected.flatten() {
+            Some(socket) => Ok(Box::new(socket)),
+            None => Err(io::ErrorKind::ConnectionRefused.into()),
+        };
+    }
+    Err(io::ErrorKind::TimedOut.into())
 }

@@ -22,11 +22,13 @@ use dfs_types::{
 };
 use parking_lot::Mutex;
 
+pub use self::scenario::Scenario;
+use self::{gray::GrayPlan, mistake::Mistake, tenants::TenantFaults};
 use crate::{
     admin::leader_client,
     cluster::{
         ClusterFeatures, DataLifecycle, ExtraActivity, Role, SSD_NODES, SimCluster,
-        SimulatedMachine, has_default_elections, is_mirror_seed,
+        has_default_elections, is_mirror_seed,
     },
     faults::{FaultInjector, FaultMix},
     hardware::StorageHardware,
@@ -34,14 +36,10 @@ use crate::{
         claims::Reservations, lifecycle::find_misclassed_chunk, mirror::MirrorOracle,
         parity::parity_chunk,
     },
+    platform::SimulatedPlatform,
     shim, workload,
     world::{MS, NodeIndex, Ns, SECOND, World},
 };
-
-use gray::GrayPlan;
-use mistake::Mistake;
-pub use scenario::Scenario;
-use tenants::TenantFaults;
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -226,7 +224,7 @@ static INSTALL: Once = Once::new();
 pub fn run(settings: &RunSettings) -> RunReport {
     INSTALL.call_once(|| {
         assert!(shim::installed() > 0);
-        dfs_rpc::platform::install(&SimulatedMachine);
+        dfs_rpc::platform::install(&SimulatedPlatform);
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             // A process that is dead in the simulation may still execute some code. Panics in that

@@ -3,8 +3,6 @@
 //! All changes pass through one bounded queue, so they reach the WAL in the order in which openraft
 //! issued them. The thread drains up to [`FLUSH_REQUESTS_MAX`] requests, flushes once for all of
 //! them (group commit), and then completes them.
-//!
-//! The simulation has no threads, so there each request is handled by a blocking task.
 
 use std::{
     io,
@@ -13,12 +11,11 @@ use std::{
         atomic::{AtomicU64, Ordering},
         mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel},
     },
-    thread::{Builder, JoinHandle},
     time::{Duration, Instant},
 };
 
 use dfs_os::failpoint::{self, Failpoint};
-use dfs_rpc::platform;
+use dfs_rpc::platform::{self, ConsumerHandle, QueueConsumer};
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -149,17 +146,14 @@ impl WriterProgress {
     }
 }
 
-/// The sending side of the thread.
+/// The sending side of the thread. Dropping it waits until the queued requests are written and
+/// flushed, even if there was no `Close`.
 pub(crate) struct WalWriter {
+    /// Declared, and therefore dropped, before `thread`: the thread only exits once the queue is
+    /// closed, so joining it first would hang.
     queue: SyncSender<WriteRequest>,
     progress: Arc<WriterProgress>,
-    executor: Executor,
-}
-
-/// Where the receiving side runs.
-enum Executor {
-    Thread(Option<JoinHandle<()>>),
-    Simulated(Arc<Mutex<(WriterThread, Receiver<WriteRequest>)>>),
+    thread: Box<dyn ConsumerHandle>,
 }
 
 impl WalWriter {
@@ -175,28 +169,21 @@ impl WalWriter {
             .size_bytes
             .store(wal.size_bytes(), Ordering::Relaxed);
         let watermark = watermark_file.current();
-        let thread = WriterThread {
+        let writer = WriterThread {
             wal,
             watermark_file,
             watermark,
             progress: progress.clone(),
             failure: None,
         };
-        if platform::installed().is_some() {
-            return Ok(Self {
-                queue,
-                progress,
-                executor: Executor::Simulated(Arc::new(Mutex::new((thread, requests)))),
-            });
-        }
-        let thread = Builder::new()
-            .name("raft-log".into())
-            .spawn(move || thread.run(&requests))
+        let consumer = Box::new(RequestConsumer { writer, requests });
+        let thread = platform::current()
+            .start_consumer("raft-log", consumer)
             .map_err(StoreError::io(path))?;
         Ok(Self {
             queue,
             progress,
-            executor: Executor::Thread(Some(thread)),
+            thread,
         })
     }
 
@@ -214,27 +201,25 @@ impl WalWriter {
                 TrySendError::Disconnected(_) => io::Error::other("the log is closed"),
             }
         })?;
-        if let Executor::Simulated(shared_writer) = &self.executor {
-            let shared_writer = shared_writer.clone();
-            drop(platform::spawn_blocking(move || {
-                let (thread, requests) = &mut *shared_writer.lock();
-                thread.poll(requests);
-            }));
-        }
+        self.thread.notify();
         Ok(())
     }
 }
 
-impl Drop for WalWriter {
-    /// Queued requests are written and flushed even if there was no `Close`.
-    fn drop(&mut self) {
-        let (queue, _) = sync_channel(0);
-        self.queue = queue;
-        if let Executor::Thread(thread) = &mut self.executor
-            && let Some(thread) = thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread that writes the log panicked");
+/// The receiving side of the queue.
+struct RequestConsumer {
+    writer: WriterThread,
+    requests: Receiver<WriteRequest>,
+}
+
+impl QueueConsumer for RequestConsumer {
+    fn run(self: Box<Self>) {
+        self.writer.run(&self.requests);
+    }
+
+    fn poll(&mut self) {
+        if let Ok(first) = self.requests.try_recv() {
+            self.writer.write_batch(first, &self.requests);
         }
     }
 }
@@ -276,13 +261,6 @@ impl WriterThread {
         }
         if let Err(error) = self.wal.flush() {
             tracing::error!(%error, "the last flush of the log failed");
-        }
-    }
-
-    /// Handles the queued requests, if any.
-    fn poll(&mut self, requests: &Receiver<WriteRequest>) {
-        if let Ok(first) = requests.try_recv() {
-            self.write_batch(first, requests);
         }
     }
 

@@ -44,7 +44,7 @@ use super::{
     trust::{AuthenticationError, TrustStore},
     wall_clock_ns,
 };
-use crate::platform::SimConnection;
+use crate::platform::{ByteStream, Socket};
 
 /// Starts the message of an `Unauthenticated` error that this side, not the server, has raised.
 pub(crate) const UNTRUSTED_SERVER: &str = "cannot trust the";
@@ -92,9 +92,6 @@ pub enum DataEncryption {
     Off,
 }
 
-/// A TCP or simulated connection.
-pub(crate) type Socket = Box<dyn SimConnection>;
-
 /// A connection after the handshake.
 pub(crate) enum SecuredStream {
     Encrypted(Box<TlsStream<BufReader<Socket>>>),
@@ -102,7 +99,7 @@ pub(crate) enum SecuredStream {
 }
 
 impl SecuredStream {
-    fn io(&mut self) -> Pin<&mut dyn SimConnection> {
+    fn io(&mut self) -> Pin<&mut dyn ByteStream> {
         Pin::new(match self {
             Self::Encrypted(stream) => &mut **stream,
             Self::Cleartext(socket) => &mut **socket,

@@ -104,10 +104,7 @@ impl FramedConnection {
             connect_timeout,
             traffic: traffic.clone(),
         };
-        let connected = match format!("http://{address}").parse() {
-            Ok(uri) => connector.connect(uri, Protocol::Framed).await,
-            Err(error) => Err(error.into()),
-        };
+        let connected = connector.connect(Protocol::Framed).await;
         let connection = connected.map_err(|error| match error.downcast::<RpcError>() {
             Ok(rejection) => *rejection,
             Err(error) => {

@@ -8,7 +8,7 @@ use dfs_proto::{
     },
 };
 use dfs_types::credential::{AccessScope, Credential, Role};
-use tokio_stream::Stream as _;
+use tokio::net::TcpListener;
 use tonic::{Response, Status};
 
 use super::*;
@@ -284,33 +284,6 @@ async fn handshake_that_stalls_during_a_rotation_succeeds() {
     assert_eq!(connected.err().map(|error| format!("{error:?}")), None);
     let peer = accepted.expect("the handshake completes").client;
     peer.expect("the server trusts the client");
-}
-
-#[tokio::test]
-async fn accept_pauses_when_out_of_descriptors() {
-    let fails = |errno| Err(io::Error::from_raw_os_error(errno));
-    let accepted = [fails(libc::ECONNABORTED), fails(libc::EMFILE), Ok(7)];
-    let mut accepted = Box::pin(throttle_on_exhaustion(tokio_stream::iter(accepted)));
-    let mut next = || {
-        accepted
-            .as_mut()
-            .poll_next(&mut Context::from_waker(Waker::noop()))
-    };
-    assert!(next().is_ready(), "only that connection failed");
-    assert!(next().is_pending(), "the next attempt would fail too");
-    accepted
-        .next()
-        .await
-        .expect("accept is retried")
-        .expect_err("accept fails");
-    assert_eq!(
-        accepted
-            .next()
-            .await
-            .expect("accept is retried")
-            .expect("accepted"),
-        7
-    );
 }
 
 #[test]

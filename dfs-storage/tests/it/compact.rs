@@ -7,11 +7,12 @@ use dfs_proto::{
     convert::id_bytes,
     v1::{self, derivation_result::Outcome},
 };
+use dfs_test_wait::wait_until;
 use dfs_types::{ChunkId, ChunkRef, ErrorCode, UploadId, checksum::sha256};
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{NOWHERE, TestNode, chunk_id, content, eventually},
+    harness::{NOWHERE, TestNode, chunk_id, content},
     meta::start_registered_node,
 };
 
@@ -73,7 +74,7 @@ impl Cluster {
             });
         });
         let mut outcome = None;
-        eventually("the result is reported and then forgotten", || {
+        wait_until("the result is reported and then forgotten", || {
             self.meta.with(|state| {
                 let mut results = state.heartbeats.iter().flat_map(|beat| &beat.derived);
                 outcome = results.next().and_then(|result| result.outcome.clone());
@@ -148,7 +149,7 @@ async fn corrupt_replica_is_never_copied() {
 
     let job = cluster.job(vec![source(1, &data, &[2, 1])], &[(0, 8_000, 500_000)]);
     cluster.assert_stores(job, &data[8_000..508_000]).await;
-    eventually("the corrupt replica is quarantined", || {
+    wait_until("the corrupt replica is quarantined", || {
         let id = chunk_id(1);
         cluster
             .meta

@@ -18,12 +18,12 @@ use dfs_storage::{
     server::{ServerError, StorageServer},
     volume::dir::VolumeDirError,
 };
-use dfs_types::chunk_digest::ChunkRangeDigest;
-use dfs_types::{ErrorCode, Uuid};
+use dfs_test_wait::wait_until;
+use dfs_types::{ErrorCode, Uuid, chunk_digest::ChunkRangeDigest};
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{TestNode, chunk_id, config, content, eventually, node_credentials},
+    harness::{TestNode, chunk_id, config, content, node_credentials},
 };
 
 /// Starts a node that registers with `meta` as node 1.
@@ -40,7 +40,7 @@ pub(crate) async fn start_registered_node(
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
@@ -59,7 +59,7 @@ async fn registration_and_heartbeats_carry_the_class() {
         let server = StorageServer::start(&config, node_credentials())
             .await
             .expect("starts");
-        eventually("a heartbeat arrives", || {
+        wait_until("a heartbeat arrives", || {
             meta.with(|state| !state.heartbeats.is_empty())
         })
         .await;
@@ -162,13 +162,13 @@ async fn rejected_node_exits_at_startup_but_later_waits_for_new_credentials() {
         .await
         .expect("starts");
     let has_heartbeat = || meta.with(|state| !state.heartbeats.is_empty());
-    eventually("a heartbeat arrives", has_heartbeat).await;
+    wait_until("a heartbeat arrives", has_heartbeat).await;
     meta.with(|state| {
         state.revoked = Some(id);
         state.heartbeats.clear();
     });
     node_credentials().save(&path).expect("saved");
-    eventually("a heartbeat has the new credential", has_heartbeat).await;
+    wait_until("a heartbeat has the new credential", has_heartbeat).await;
     server.stop().await;
 }
 
@@ -198,7 +198,7 @@ async fn registered_node_pings_during_startup_scan() {
         &client,
         Some(uuid),
         || 7,
-        eventually("the startup ping arrives", is_reported),
+        wait_until("the startup ping arrives", is_reported),
     )
     .await;
     startup_ping::ping_during(&client, None, || 7, async {}).await;
@@ -221,7 +221,7 @@ async fn restart_server(
     )
     .await
     .expect("starts");
-    eventually("registers again", || {
+    wait_until("registers again", || {
         meta.with(|state| state.registrations.len() > before)
     })
     .await;
@@ -273,7 +273,7 @@ async fn incremental_reports_are_resent_until_acknowledged() {
             })
             .collect()
     };
-    eventually("acknowledged", || {
+    wait_until("acknowledged", || {
         meta.with(|state| {
             !reported(state).is_empty()
                 && state
@@ -284,7 +284,7 @@ async fn incremental_reports_are_resent_until_acknowledged() {
     })
     .await;
     let heartbeats = meta.with(|state| state.heartbeats.len());
-    eventually("more heartbeats arrive", || {
+    wait_until("more heartbeats arrive", || {
         meta.with(|state| state.heartbeats.len() >= heartbeats + 3)
     })
     .await;
@@ -320,7 +320,7 @@ async fn deletions_are_executed_and_confirmed() {
             ..Default::default()
         },
     );
-    eventually(
+    wait_until(
         "both deletions are confirmed, including the missing chunk",
         || {
             meta.with(|state| {
@@ -352,7 +352,7 @@ async fn commands_of_deposed_leader_are_ignored() {
             ..Default::default()
         },
     );
-    eventually("the node has seen the term", || {
+    wait_until("the node has seen the term", || {
         meta.with(|state| state.responses.is_empty())
     })
     .await;
@@ -365,7 +365,7 @@ async fn commands_of_deposed_leader_are_ignored() {
             ..Default::default()
         },
     );
-    eventually("the stale response is sent", || {
+    wait_until("the stale response is sent", || {
         meta.with(|state| state.responses.is_empty())
     })
     .await;
@@ -378,7 +378,7 @@ async fn page_sent(meta: &FakeMeta, request: ChunkReportRequest) -> ChunkReportP
     let after = request.after.clone();
     meta.with(|state| state.wanted = Some(request));
     let mut page = None;
-    eventually("page", || {
+    wait_until("page", || {
         let mut sent = meta
             .with(|state| std::mem::take(&mut state.heartbeats))
             .into_iter();
@@ -516,7 +516,7 @@ async fn full_report_quarantines_a_replica_with_a_corrupt_footer() {
         ..Default::default()
     };
     assert!(page_sent(&meta, request).await.chunks.is_empty());
-    eventually("the replica is quarantined", || {
+    wait_until("the replica is quarantined", || {
         !node.file(chunk_id(1)).exists() && node.quarantined() == 1
     })
     .await;
@@ -559,7 +559,7 @@ async fn receiver_refuses_a_replica_that_differs_from_the_metadata() {
             ..Default::default()
         };
         response(&meta, commands);
-        eventually("reported", || {
+        wait_until("reported", || {
             meta.with(|state| state.repairs.iter().any(|done| done.job_id == number))
         })
         .await;
@@ -601,7 +601,7 @@ async fn repairs_send_replicas_and_report_results(length: usize) {
         state.repairs.iter().find(|done| done.job_id == id).cloned()
     };
     for id in 11..=15 {
-        eventually("reported", || meta.with(|state| done(state, id).is_some())).await;
+        wait_until("reported", || meta.with(|state| done(state, id).is_some())).await;
     }
     for id in [11, 12] {
         let report = meta
@@ -621,7 +621,7 @@ async fn repairs_send_replicas_and_report_results(length: usize) {
     }
     assert!(target.get(chunk_id(1), 0, 0).await.expect("copied").1 == data);
     assert!(!target.stores(chunk_id(3)), "corruption is not propagated");
-    eventually("corruption and unreachable peer reported", || {
+    wait_until("corruption and unreachable peer reported", || {
         meta.with(|state| {
             state.has_quarantine_report(&chunk_id(3).0)
                 && state
@@ -670,11 +670,11 @@ async fn only_intact_replicas_are_confirmed() {
             })
             .count()
     };
-    eventually("confirmed", || {
+    wait_until("confirmed", || {
         meta.with(|state| reported(state, &wire(1)) == 1 && reported(state, &wire(3)) == 1)
     })
     .await;
-    eventually("the corrupt and the missing replica are reported", || {
+    wait_until("the corrupt and the missing replica are reported", || {
         meta.with(|state| {
             state.has_quarantine_report(&chunk_id(2).0)
                 && state
@@ -701,7 +701,7 @@ async fn forwarded_replicas_are_reported_in_heartbeats() {
             .put(chunk_id(n), &content(length, n), &[replica.forward()], 1)
             .await
             .expect("stored");
-        eventually("the replica is reported", || {
+        wait_until("the replica is reported", || {
             meta.with(|state| {
                 let mut added = state
                     .heartbeats
@@ -729,7 +729,7 @@ async fn node_follows_leader_changes() {
     )
     .await
     .expect("starts");
-    eventually("redirected", || {
+    wait_until("redirected", || {
         new.with(|state| state.heartbeats.len() > 2)
     })
     .await;
@@ -743,11 +743,11 @@ async fn node_follows_leader_changes() {
             ..Default::default()
         });
     });
-    eventually("registered with the new leader", || {
+    wait_until("registered with the new leader", || {
         old.with(|state| state.registrations.len() == 1)
     })
     .await;
-    eventually("heartbeats reach the new leader", || {
+    wait_until("heartbeats reach the new leader", || {
         old.with(|state| state.heartbeats.len() > 2)
     })
     .await;

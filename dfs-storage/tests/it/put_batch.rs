@@ -16,6 +16,7 @@ use dfs_rpc::{
     stall_timeout::TrafficCounter,
     transport::{self, FRAMED_DATA_BYTES_MAX, FramedCall, FramedConnection, FramedPool},
 };
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, credential::Role, layout::PACKED_BYTES_LIMIT};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ use crate::{
     fake_meta::FakeMeta,
     harness::{
         ADMIN, TIMEOUT, TestNode, authority, call_framed, chunk_capability, chunk_id, content,
-        eventually, issue, node_credentials, put_batch, put_stream, stuck_peer, target,
+        issue, node_credentials, put_batch, put_stream, stuck_peer, target,
     },
     meta::start_registered_node,
 };
@@ -217,7 +218,7 @@ async fn chunk_report_names_the_charged_subvolume() {
             entry.map(|entry| entry.charged_subvolume)
         })
     };
-    eventually("both replicas are reported", || {
+    wait_until("both replicas are reported", || {
         reported(0).is_some() && reported(1).is_some()
     })
     .await;
@@ -278,7 +279,7 @@ async fn frozen_secondary_delays_no_upload_and_then_gets_them_combined() {
         assert_eq!(response.expect("stored").pending, [2]);
     }
     thaw.cancel();
-    eventually("all replicas are sent", || {
+    wait_until("all replicas are sent", || {
         requests.lock().iter().sum::<usize>() == 40
     })
     .await;

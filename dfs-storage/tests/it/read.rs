@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use dfs_proto::{convert::id_bytes, v1::GetChunkRequest};
 use dfs_rpc::stream;
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, checksum::BlockVerifier};
 
-use crate::harness::{
-    CLUSTER, TestNode, chunk_capability, chunk_id, content, eventually, flip_byte, get_raw,
-};
+use crate::harness::{CLUSTER, TestNode, chunk_capability, chunk_id, content, flip_byte, get_raw};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_are_whole_blocks_that_verify() {
@@ -104,7 +103,7 @@ async fn corruption_is_detected_by_client_or_with_verify_reads() {
             }
         }
         if found_by_node {
-            eventually("the replica is quarantined", || !node.file(id).exists()).await;
+            wait_until("the replica is quarantined", || !node.file(id).exists()).await;
             assert_eq!(node.quarantined(), 1);
         } else {
             assert!(
@@ -187,7 +186,7 @@ async fn stalled_readers_do_not_block_others() {
         .expect("the read completes before the timeout");
     assert!(read.expect("reads").1 == data);
     drop(stalled_readers);
-    eventually("streams end", || {
+    wait_until("streams end", || {
         node.server.node().stats().active_streams() == 0
     })
     .await;

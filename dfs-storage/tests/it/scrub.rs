@@ -4,11 +4,12 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use dfs_proto::{convert::id_bytes, v1};
 use dfs_storage::{engine::inspect, scrub::checkpoint::ScrubCheckpoint, server::StorageServer};
+use dfs_test_wait::wait_until;
 use dfs_types::disk_report::{ScrubAction, ScrubState};
 
 use crate::{
     fake_meta::FakeMeta,
-    harness::{self, TestNode, chunk_id, config, content, eventually, flip_byte, node_credentials},
+    harness::{self, TestNode, chunk_id, config, content, flip_byte, node_credentials},
 };
 
 const CHUNKS: u64 = 40;
@@ -33,7 +34,7 @@ async fn start_with_chunks(
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
@@ -88,7 +89,7 @@ async fn requested_pass_reports_every_corrupt_replica() {
     send_command(&meta, 7, v1::ScrubAction::Start);
     // Sent twice: a command is applied only once.
     send_command(&meta, 7, v1::ScrubAction::Start);
-    eventually("the pass is reported", || {
+    wait_until("the pass is reported", || {
         meta.with(|state| !passes(state).is_empty())
     })
     .await;
@@ -96,13 +97,13 @@ async fn requested_pass_reports_every_corrupt_replica() {
     assert_eq!((pass.chunks, pass.corrupt), (CHUNKS - 9, 9));
     for n in bad.iter().chain([&0]) {
         assert!(!node.stores(chunk_id(*n)));
-        eventually("reported", || {
+        wait_until("reported", || {
             meta.with(|state| state.has_quarantine_report(&chunk_id(*n).0))
         })
         .await;
     }
     assert_eq!(node.quarantined(), 9);
-    eventually("the disk report includes the pass", || {
+    wait_until("the disk report includes the pass", || {
         meta.with(|state| {
             let heartbeat = state.heartbeats.last().expect("a heartbeat");
             let disk = &heartbeat.disks[0];
@@ -145,12 +146,12 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     let (meta, address) = FakeMeta::start().await;
     let extra_args = ["--scrub-interval", "1s", "--scrub-tranquility", "0"];
     let node = start_with_chunks(&meta, address, &extra_args).await;
-    eventually("two passes are reported", || {
+    wait_until("two passes are reported", || {
         meta.with(|state| passes(state).len() >= 2)
     })
     .await;
     send_command(&meta, 1, v1::ScrubAction::Pause);
-    eventually("the pause is persisted", || {
+    wait_until("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
@@ -167,7 +168,7 @@ async fn scheduled_pass_starts_and_pause_survives_restart() {
     assert_eq!(scrubber.report().state, ScrubState::Paused);
     harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
     let before = meta.with(|state| passes(state).len());
-    eventually("the scrub resumes", || {
+    wait_until("the scrub resumes", || {
         meta.with(|state| passes(state).len() > before)
     })
     .await;
@@ -182,14 +183,14 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     order.sort_by_key(|n| chunk_id(*n));
     let scrubber = node.server.node().scrubbers()[0].clone();
     harness::apply_scrub_action(&scrubber, ScrubAction::Start);
-    eventually("the pass has started", || {
+    wait_until("the pass has started", || {
         // Each command interrupts the delay between chunks.
         harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
         scrubber.report().chunks >= 2
     })
     .await;
     harness::apply_scrub_action(&scrubber, ScrubAction::Pause);
-    eventually("the pause is persisted", || {
+    wait_until("the pause is persisted", || {
         ScrubCheckpoint::load(node.dir.path()).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
@@ -204,7 +205,7 @@ async fn pass_resumes_from_reloaded_checkpoint() {
     corrupt(&node, order[1]);
     scrubber.reload();
     harness::apply_scrub_action(&scrubber, ScrubAction::Resume);
-    eventually("the next chunk is read", || {
+    wait_until("the next chunk is read", || {
         meta.with(|state| state.has_quarantine_report(&chunk_id(order[1]).0))
     })
     .await;
@@ -225,11 +226,11 @@ async fn quarantine_retains_chunks_without_intact_replica() {
             ..Default::default()
         })
     });
-    eventually("all corrupt replicas are reported", || {
+    wait_until("all corrupt replicas are reported", || {
         meta.with(|state| (1..4).all(|n| state.has_quarantine_report(&chunk_id(n).0)))
     })
     .await;
-    eventually("the unreferenced replicas are purged", || {
+    wait_until("the unreferenced replicas are purged", || {
         node.quarantined() == 1
     })
     .await;
@@ -274,7 +275,7 @@ async fn last_replica_is_restored_when_readable_again(n: u64) {
     };
     corrupt(&node, n);
     confirm(lost.clone());
-    eventually("the corrupt replica is reported", || {
+    wait_until("the corrupt replica is reported", || {
         meta.with(|state| state.has_quarantine_report(&lost))
     })
     .await;
@@ -284,7 +285,7 @@ async fn last_replica_is_restored_when_readable_again(n: u64) {
     // Quarantining another replica triggers a maintenance round.
     corrupt(&node, 2);
     confirm(other);
-    eventually("the restored replica is reported", || {
+    wait_until("the restored replica is reported", || {
         meta.with(|state| {
             let quarantined = state
                 .heartbeats
@@ -299,7 +300,7 @@ async fn last_replica_is_restored_when_readable_again(n: u64) {
     })
     .await;
     assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == chunk_content(n));
-    eventually("the other replica stays in quarantine", || {
+    wait_until("the other replica stays in quarantine", || {
         node.quarantined() == 1
     })
     .await;

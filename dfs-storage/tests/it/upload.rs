@@ -11,20 +11,21 @@ use dfs_proto::{
         VerifyChunkRequest, storage_service_client::StorageServiceClient,
     },
 };
-use dfs_rpc::memory_budget::MemoryBudget;
 use dfs_rpc::{
+    memory_budget::MemoryBudget,
     security::{Dialer, Grant},
     stream::{self, MessageReader},
     transport::Channel,
 };
 use dfs_storage::service::replicate::{self, ReceiverTimeouts};
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, NodeId, checksum::sha256, credential::Role};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{
-    ADMIN, CLUSTER, NOWHERE, TestNode, capability_of, chunk_file, chunk_id, content, eventually,
-    hung_peer, issue, node_credentials, put_batch, put_stream, stat_request, stuck_peer, target,
+    ADMIN, CLUSTER, NOWHERE, TestNode, capability_of, chunk_file, chunk_id, content, hung_peer,
+    issue, node_credentials, put_batch, put_stream, stat_request, stuck_peer, target,
 };
 
 async fn start_three_nodes() -> [TestNode; 3] {
@@ -101,7 +102,7 @@ async fn quorum_tolerates_a_dead_replica() {
         .await
         .expect("two of three replicas form a quorum");
     assert_eq!(response.stored.len(), 2);
-    eventually("reported as unreachable", || {
+    wait_until("reported as unreachable", || {
         a.server.node().changes().take_unreachable() == [NodeId(3)]
     })
     .await;
@@ -116,7 +117,7 @@ async fn quorum_tolerates_a_dead_replica() {
         response.stored.len() < 3 && failed(&response) == [4],
         "{response:?}"
     );
-    eventually("the local replica is deleted", || {
+    wait_until("the local replica is deleted", || {
         !a.file(id).exists() && a.tmp_files() == 0
     })
     .await;
@@ -169,7 +170,7 @@ async fn failed_small_upload_leaves_no_replica_and_its_space_returns() {
         .await
         .expect("a response");
     assert_eq!(failed(&response), [3]);
-    eventually("the segment is removed", || {
+    wait_until("the segment is removed", || {
         let segments = std::fs::read_dir(a.dir.path().join("segments/000000"));
         a.data_syncs() == 1 && segments.is_ok_and(|segments| segments.count() == 0)
     })
@@ -200,7 +201,7 @@ async fn response_lists_hung_replicas() {
         response.stored.len() < 2 && failed(&response) == [2, 3],
         "{response:?}"
     );
-    eventually("the local replica is deleted", || {
+    wait_until("the local replica is deleted", || {
         !a.file(id).exists() && a.tmp_files() == 0
     })
     .await;
@@ -314,7 +315,7 @@ async fn slow_senders_release_memory(memory: &str) {
             fast_uploads_done.clone(),
         ))
     });
-    eventually("all slow uploads have started", || {
+    wait_until("all slow uploads have started", || {
         a.tmp_files() == 6 && b.tmp_files() == 6
     })
     .await;
@@ -365,7 +366,7 @@ async fn trickling_sender_loses_its_memory_to_other_uploads() {
         let request = stream::request("/dfs.v1.StorageService/PutChunk", body);
         stream::call(&mut channel, request).await
     });
-    eventually("the slow upload has its memory", || {
+    wait_until("the slow upload has its memory", || {
         a.server.node().stats().active_streams() == 1
     })
     .await;
@@ -389,7 +390,7 @@ async fn hung_replica_times_out_sooner_under_memory_contention() {
             let budget = budget.clone();
             async move { budget.acquire(1).await }
         });
-        eventually("a request is waiting", || budget.is_contended()).await;
+        wait_until("a request is waiting", || budget.is_contended()).await;
         let header = PutChunkHeader {
             node_id: 3,
             ..a.header(chunk_id(1), &data, &[], 1)
@@ -592,7 +593,7 @@ async fn aborted_upload_leaves_no_files() {
             .send::<PutChunkHeader>(None, data.slice(1 << 20..3 << 20))
             .await
             .expect("open");
-        eventually("all writes have started", || {
+        wait_until("all writes have started", || {
             a.tmp_files() + b.tmp_files() + c.tmp_files() == 3
         })
         .await;
@@ -608,7 +609,7 @@ async fn aborted_upload_leaves_no_files() {
             call.abort();
         }
         for node in [&a, &b, &c] {
-            eventually("the temporary file is removed", || node.tmp_files() == 0).await;
+            wait_until("the temporary file is removed", || node.tmp_files() == 0).await;
             assert!(!node.file(id).exists());
         }
     }
@@ -667,7 +668,7 @@ async fn misdirected_and_invalid_uploads_are_rejected() {
         .put(id, &data, &[wrong_node], 1)
         .await
         .expect("local replica");
-    eventually("rejected", || !b.file(id).exists()).await;
+    wait_until("rejected", || !b.file(id).exists()).await;
     assert!(response.stored == [1]);
     assert_eq!(b.tmp_files(), 0);
 }
@@ -739,7 +740,7 @@ async fn complete_replica_is_kept_when_sender_dies() {
         let response = stream::call(&mut channel, request)
             .await
             .expect("response headers");
-        eventually("the replica is stored", || a.file(id).exists()).await;
+        wait_until("the replica is stored", || a.file(id).exists()).await;
         drop((sender, response));
     }
     let TestNode { server, dir, .. } = a;

@@ -18,6 +18,7 @@ use dfs_storage::{
     server::{ServerError, StorageServer},
     volume::dir::VolumeDirError,
 };
+use dfs_test_wait::wait_until;
 use dfs_types::{
     ErrorCode,
     disk_report::{ScrubAction, ScrubState},
@@ -25,9 +26,7 @@ use dfs_types::{
 
 use crate::{
     fake_meta::{FakeMeta, MetaState},
-    harness::{
-        TestNode, apply_scrub_action, chunk_id, config, content, eventually, node_credentials,
-    },
+    harness::{TestNode, apply_scrub_action, chunk_id, config, content, node_credentials},
 };
 
 const CHUNKS: u64 = 12;
@@ -59,7 +58,7 @@ async fn start_with_two_volumes() -> (TestNode, Config, [PathBuf; 2]) {
         .await
         .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
@@ -110,7 +109,7 @@ async fn start_with_fast_heartbeat() -> (FakeMeta, TestNode, [PathBuf; 3]) {
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
@@ -131,7 +130,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         "equal volumes get about the same number of chunks: {second:?}"
     );
     move_contents(&two, &away);
-    eventually("the volume is offline", || {
+    wait_until("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
@@ -140,7 +139,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         failure.replicas == second.len() as u64 && failure.reason.contains("no longer exists"),
         "{failure:?}"
     );
-    eventually("a full chunk report is requested", || {
+    wait_until("a full chunk report is requested", || {
         meta.with(|state| {
             state
                 .heartbeats
@@ -171,14 +170,14 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
     node.put_local(copied, &content(1_000_000, copied)).await;
     assert!(stored_chunks(&one).contains(&copied));
     move_contents(&away, &two);
-    eventually("the volume is back online", || {
+    wait_until("the volume is back online", || {
         meta.with(|state| volume_recovered(state))
     })
     .await;
     for n in 0..CHUNKS {
         assert!(node.get(chunk_id(n), 0, 0).await.expect("reads").1 == content(1_000_000, n));
     }
-    eventually("the duplicate replica is deleted", || {
+    wait_until("the duplicate replica is deleted", || {
         stored_chunks(&one).is_disjoint(&stored_chunks(&two))
     })
     .await;
@@ -186,7 +185,7 @@ async fn emptied_volume_goes_offline_and_returns_with_its_chunks() {
         stored_chunks(&one).len() + stored_chunks(&two).len(),
         CHUNKS as usize
     );
-    eventually("the heartbeat reports both volumes", || {
+    wait_until("the heartbeat reports both volumes", || {
         let reports_both_volumes = |heartbeat: &v1::HeartbeatRequest| {
             heartbeat.disks.len() == 2 && heartbeat.chunk_count == CHUNKS
         };
@@ -212,7 +211,7 @@ async fn packed_chunks_go_offline_and_return_with_their_volume() {
     assert!((3..=7).contains(&lost.len()), "{lost:?}");
     let replicas = (lost.len() + stored_chunks(&two).len()) as u64;
     move_contents(&two, &away);
-    eventually("the volume is offline", || {
+    wait_until("the volume is offline", || {
         meta.with(|state| {
             failures(state)
                 .iter()
@@ -224,7 +223,7 @@ async fn packed_chunks_go_offline_and_return_with_their_volume() {
     assert_eq!(error.code, ErrorCode::ChunkMissing);
     node.put_local(lost[0], &content(100_000, lost[0])).await;
     move_contents(&away, &two);
-    eventually("the duplicate replica is deleted", || {
+    wait_until("the duplicate replica is deleted", || {
         stored_on(&two) == lost[1..]
     })
     .await;
@@ -247,7 +246,7 @@ async fn concurrent_writes_of_a_chunk_leave_one_replica() {
         .await
         .expect("open");
     let written = |disk: &Path| fs::read_dir(disk.join("tmp")).expect("list").count();
-    eventually("the first write has started", || {
+    wait_until("the first write has started", || {
         written(&one) + written(&two) == 1
     })
     .await;
@@ -293,7 +292,7 @@ async fn startup_keeps_only_the_newer_duplicate() {
     let server = StorageServer::start(&config, node_credentials())
         .await
         .expect("starts");
-    eventually("one replica of each chunk is left", || {
+    wait_until("one replica of each chunk is left", || {
         stored_chunks(&one).is_empty()
     })
     .await;
@@ -316,13 +315,13 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
     node.put_local(1, &content(5000, 1)).await;
     move_contents(&one, &away);
-    eventually("the volume is offline", || {
+    wait_until("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
@@ -352,7 +351,7 @@ async fn node_with_all_volumes_offline_is_unavailable_and_reports_no_chunks() {
         page.chunks.is_empty() && page.last,
         "the leader must learn that no chunk is left"
     );
-    eventually("the heartbeat reports zero capacity", || {
+    wait_until("the heartbeat reports zero capacity", || {
         meta.with(|state| {
             state
                 .heartbeats
@@ -377,27 +376,27 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
     .await
     .expect("starts");
     let scrubber = server.node().scrubbers()[0].clone();
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
-    eventually("the checkpoint is saved", || {
+    wait_until("the checkpoint is saved", || {
         ScrubCheckpoint::load(&one).is_some()
     })
     .await;
     move_contents(&one, &away);
-    eventually("the volume is offline", || {
+    wait_until("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
     apply_scrub_action(&scrubber, ScrubAction::Pause);
     move_contents(&away, &one);
-    eventually("the volume is back online", || {
+    wait_until("the volume is back online", || {
         meta.with(|state| volume_recovered(state))
     })
     .await;
     assert_eq!(scrubber.report().state, ScrubState::Paused);
-    eventually("the pause is persisted", || {
+    wait_until("the pause is persisted", || {
         ScrubCheckpoint::load(&one).is_some_and(|checkpoint| checkpoint.paused)
     })
     .await;
@@ -408,14 +407,14 @@ async fn scrub_paused_while_volume_is_offline_stays_paused() {
 async fn volume_catches_up_on_scrub_commands_after_restart() {
     let (meta, node, [one, two, away]) = start_with_fast_heartbeat().await;
     let TestNode { server, dir, .. } = node;
-    eventually("the initial checkpoints are saved", || {
+    wait_until("the initial checkpoints are saved", || {
         [&one, &two]
             .iter()
             .all(|disk| ScrubCheckpoint::load(disk).is_some())
     })
     .await;
     move_contents(&one, &away);
-    eventually("the volume is offline", || {
+    wait_until("the volume is offline", || {
         meta.with(|state| !failures(state).is_empty())
     })
     .await;
@@ -439,7 +438,7 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
                 .is_some_and(|heartbeat| heartbeat.applied_scrub_command == 8)
         })
     };
-    eventually("the commands are acknowledged", is_reported).await;
+    wait_until("the commands are acknowledged", is_reported).await;
     let persisted = ScrubCheckpoint::load(&two).map(|checkpoint| {
         (
             checkpoint.paused,
@@ -476,7 +475,7 @@ async fn volume_catches_up_on_scrub_commands_after_restart() {
     )
     .await
     .expect("starts");
-    eventually("the commands are persisted on each volume", || {
+    wait_until("the commands are persisted on each volume", || {
         checkpoint(&one) == Some((true, true, 8)) && checkpoint(&third) == Some((true, false, 8))
     })
     .await;
@@ -519,7 +518,7 @@ async fn intact_duplicate_is_reported_after_quarantine() {
     .await
     .expect("starts");
     let node = TestNode { id: 1, server, dir };
-    eventually("a heartbeat arrives", || {
+    wait_until("a heartbeat arrives", || {
         meta.with(|state| !state.heartbeats.is_empty())
     })
     .await;
@@ -546,7 +545,7 @@ async fn intact_duplicate_is_reported_after_quarantine() {
             ..Default::default()
         })
     });
-    eventually(
+    wait_until(
         "the intact replica is reported with or after the corrupt one",
         || {
             let id = chunk_id(1).0;
@@ -645,7 +644,7 @@ async fn recent_losses_are_reported_to_each_leader() {
             .collect::<BTreeSet<_>>()
     };
     move_contents(&two, &away);
-    eventually("the lost chunks are reported", || {
+    wait_until("the lost chunks are reported", || {
         meta.with(|state| reported_removed(state) == lost)
     })
     .await;
@@ -653,7 +652,7 @@ async fn recent_losses_are_reported_to_each_leader() {
     // Loss reports are kept only in the leader's memory, so the node resends them when the leader's
     // term or incarnation changes.
     for (leader_term, leader_incarnation) in [(7, 1), (7, 2)] {
-        eventually("the report is acknowledged", || {
+        wait_until("the report is acknowledged", || {
             meta.with(|state| {
                 state
                     .heartbeats
@@ -673,7 +672,7 @@ async fn recent_losses_are_reported_to_each_leader() {
             };
             state.responses = vec![response; 1000].into();
         });
-        eventually("the lost chunks are reported again", || {
+        wait_until("the lost chunks are reported again", || {
             meta.with(|state| reported_removed(state) == lost)
         })
         .await;

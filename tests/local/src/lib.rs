@@ -14,23 +14,17 @@ use std::{
         atomic::{AtomicU32, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Duration,
 };
 
 use dfs_meta::server::MetaServer;
 use dfs_raft::RaftHandle;
 use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
 use dfs_storage::server::StorageServer;
+use dfs_test_wait::wait_until;
 use dfs_types::credential::{AccessScope, Role};
 use tempfile::TempDir;
-use tokio::{
-    runtime,
-    sync::oneshot,
-    time::{sleep, timeout},
-};
+use tokio::{runtime, sync::oneshot};
 
-/// How long a cluster may take to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum chunk size of the cluster, bytes.
 pub const CHUNK_SIZE: usize = 64 << 10;
 
@@ -288,19 +282,6 @@ impl LocalCluster {
             .expect("the storage node is running");
         node.stop().await;
     }
-}
-
-/// Polls `condition` until it holds, for at most a minute.
-pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let poll = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(
-        timeout(READY_TIMEOUT, poll).await.is_ok(),
-        "timed out waiting until {what}"
-    );
 }
 
 fn command_line(program: &str, defaults: &[(&str, &str)], flags: &[(&str, &str)]) -> Vec<OsString> {

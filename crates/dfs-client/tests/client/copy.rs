@@ -14,10 +14,11 @@ use dfs_client::{
     copy::{self, UploadMode, UploadSummary},
 };
 use dfs_proto::{convert, v1};
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, InodeId, UploadId, id::Pin};
 use parking_lot::Mutex;
 
-use crate::{CHUNK, Cluster, ROOT, commit, content, eventually, pattern, proxy::Fault, put};
+use crate::{CHUNK, Cluster, ROOT, commit, content, pattern, proxy::Fault, put};
 
 /// Runs `work` inside a progress callback, so that it happens at an exact point of a copy. Needs
 /// a multi-threaded runtime.
@@ -169,7 +170,7 @@ async fn resumed_upload_pins_and_reuses_stored_chunks() {
         .meta()
         .inject("RenewSession", Fault::HoldResponse, 1);
     let release_renewal = async {
-        eventually("the pin is reported", || {
+        wait_until("the pin is reported", || {
             let renewals = cluster
                 .meta()
                 .requests::<v1::RenewSessionRequest>("RenewSession");
@@ -249,7 +250,7 @@ async fn upload_resumes_after_its_commit() {
             block_on(async {
                 committed.truncate(0).await.expect("truncated");
                 commit(&committed).await;
-                eventually("the chunks are deleted", || cluster.replica_count() == 0).await;
+                wait_until("the chunks are deleted", || cluster.replica_count() == 0).await;
             });
         });
     };
@@ -612,7 +613,7 @@ async fn clone_follows_replaced_entries_and_skips_removed_ones() {
     let source = dfs.resolve(b"tree").await.expect("found");
     cluster.meta().inject("ReadDir", Fault::HoldResponse, 1);
     let change_after_listing = async {
-        eventually("the directory is listed", || {
+        wait_until("the directory is listed", || {
             cluster.meta().held_responses() > 0
         })
         .await;

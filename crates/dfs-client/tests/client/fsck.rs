@@ -3,8 +3,9 @@
 use dfs_admin_client::fsck::{ChunkFinding, Fsck, FsckEvent, FsckStats, FsckTarget};
 use dfs_client::ClusterFile;
 use dfs_storage::engine::inspect;
+use dfs_test_wait::wait_until;
 
-use crate::{CHUNK, Cluster, commit, copy::block_on, create, eventually, pattern, put};
+use crate::{CHUNK, Cluster, commit, copy::block_on, create, pattern, put};
 
 /// Checks `file`. `after_listing` runs once its first layout page has been fetched.
 async fn check(
@@ -38,12 +39,12 @@ async fn chunks_deleted_during_the_check_are_not_findings() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect_admin().await;
     let file = put(&dfs, "f", &pattern(3 * CHUNK, 1)).await;
-    eventually("all replicas exist", || cluster.replica_count() == 9).await;
+    wait_until("all replicas exist", || cluster.replica_count() == 9).await;
     let fsck = Fsck::new(&dfs, true).await.expect("begins");
     let delete_chunks = async {
         file.truncate(0).await.expect("truncated");
         commit(&file).await;
-        eventually("the chunks are deleted", || cluster.replica_count() == 0).await;
+        wait_until("the chunks are deleted", || cluster.replica_count() == 0).await;
     };
     let (stats, findings) = check(&fsck, &file, || block_on(delete_chunks)).await;
     assert_eq!((stats.bytes, findings), (3 * CHUNK as u64, vec![]));
@@ -68,7 +69,7 @@ async fn corrupt_replica_is_found_beyond_the_first_layout_page() {
         let replicas = inspect::replicas(&cluster.nodes.storage_dir(0)).ok()?;
         replicas.into_iter().find(|replica| replica.id == chunk)
     };
-    eventually("the replica exists", || find_replica().is_some()).await;
+    wait_until("the replica exists", || find_replica().is_some()).await;
     let replica = find_replica().expect("exists");
     let data = std::fs::File::options()
         .write(true)
@@ -91,7 +92,7 @@ async fn fsck_finds_replicas_on_node_that_joins_during_check() {
     let check = Fsck::new(&dfs, false).await.expect("begins");
     cluster.nodes.add_storage().await;
     let ino = put(&dfs, "f", &pattern(8 * CHUNK, 1)).await.ino();
-    eventually("every node has every chunk", || {
+    wait_until("every node has every chunk", || {
         let layout = cluster
             .state(|state| state.namespace().layout(ino, 0, 8))
             .expect("exists")

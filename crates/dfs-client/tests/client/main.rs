@@ -14,10 +14,7 @@ mod subvolumes;
 mod tree;
 mod write;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use dfs_client::{
     Client, ClusterFile, CommitMode, CommitOutcome, CreateOutcome, Credentials, NewFile, Options,
@@ -240,18 +237,6 @@ pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client timeout that never expires during a test.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let since = Instant::now();
-    while !condition() {
-        assert!(
-            since.elapsed() < TEST_TIMEOUT,
-            "not within {TEST_TIMEOUT:?}: {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
 
 /// Returns `len` pseudo-random bytes.
 pub(crate) fn pattern(len: usize, seed: u64) -> Vec<u8> {

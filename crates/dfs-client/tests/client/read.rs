@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use dfs_client::{Client, CommitMode, FileReader, Options};
 use dfs_proto::v1;
+use dfs_test_wait::wait_until;
 use dfs_types::ErrorCode;
 use tokio::time::timeout;
 
 use crate::{
-    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content,
-    eventually, pattern,
+    ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content, pattern,
     proxy::{ANY_METHOD, Fault},
     put, read_all,
 };
@@ -182,10 +182,10 @@ async fn deleted_chunk_leads_to_a_layout_refetch() {
     let writer = put(&dfs, "f", &pattern(2 * CHUNK, 8)).await;
     let other = cluster.connect().await;
     let stale = other.open_file(writer.ino()).await.expect("opens");
-    eventually("all replicas are stored", || cluster.replica_count() == 6).await;
+    wait_until("all replicas are stored", || cluster.replica_count() == 6).await;
     writer.truncate(0).await.expect("truncated");
     commit(&writer).await;
-    eventually("the old chunks are deleted", || {
+    wait_until("the old chunks are deleted", || {
         cluster.replica_count() == 0
     })
     .await;
@@ -267,7 +267,7 @@ async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
         .expect("connects");
         let data = pattern(2 * CHUNK, 8);
         let ino = put(&dfs, "f", &data).await.ino();
-        eventually("the leader knows all replicas", || {
+        wait_until("the leader knows all replicas", || {
             let layout = cluster
                 .state(|state| state.namespace().layout(ino, 0, 2))
                 .expect("exists")
@@ -288,7 +288,7 @@ async fn corrupt_or_missing_replicas_are_reported_and_never_returned() {
                 ErrorCode::Io
             );
         }
-        eventually("the replicas are reported", || {
+        wait_until("the replicas are reported", || {
             cluster.meta().calls("ReportCorruption") >= 6
         })
         .await;
@@ -310,7 +310,7 @@ async fn replica_that_the_layout_lacks_is_found_through_the_leader() {
     cluster.nodes.stop_storage(2).await;
     let file = put(&dfs, "f", b"moved").await;
     cluster.nodes.start_storage(2).await;
-    eventually("the chunk is repaired", || {
+    wait_until("the chunk is repaired", || {
         let layout = cluster
             .state(|state| state.namespace().layout(file.ino(), 0, 1))
             .expect("exists")
@@ -416,7 +416,7 @@ async fn memory_does_not_grow_with_the_number_of_readers() {
         "{peak}"
     );
     drop(readers);
-    eventually("all memory is released", || dfs.memory_usage().0 == 0).await;
+    wait_until("all memory is released", || dfs.memory_usage().0 == 0).await;
 }
 
 #[tokio::test]

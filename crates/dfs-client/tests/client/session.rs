@@ -16,6 +16,7 @@ use dfs_client::{
 };
 use dfs_os::record_file::RecordFile;
 use dfs_proto::v1;
+use dfs_test_wait::wait_until;
 use dfs_types::{
     ErrorCode,
     lock::{LockClass, LockMode},
@@ -27,7 +28,7 @@ use tokio::{
 
 use crate::{
     ALWAYS, CHUNK, Cluster, LONG_TIMEOUT, ROOT, SHORT_DEADLINE, TEST_TIMEOUT, commit, content,
-    create, eventually, pattern,
+    create, pattern,
     proxy::{ANY_METHOD, Fault},
     put, read_all,
 };
@@ -116,7 +117,7 @@ async fn concurrent_mutations_apply_once_across_failover() {
         // If a retry were applied again, it would fail with `AlreadyExists`.
         tasks.spawn(async move { mkdir(&dfs, &format!("d{number}")).await });
     }
-    eventually("some are applied", || {
+    wait_until("some are applied", || {
         // Not through the current leader, because an overloaded machine may have none for a moment.
         cluster
             .nodes
@@ -191,7 +192,7 @@ async fn mutation_continues_after_its_caller_is_dropped() {
             .is_err()
     );
     cluster.heal();
-    eventually("it is applied", || {
+    wait_until("it is applied", || {
         cluster.state(|state| state.namespace().lookup(ROOT, b"d").is_ok())
     })
     .await;
@@ -205,7 +206,7 @@ async fn cancelled_rmdir_is_not_retried() {
     cluster.meta().inject("Mutate", UNAVAILABLE, ALWAYS);
     let cancelled = Arc::new(AtomicBool::new(false));
     let cancel = async {
-        eventually("it is sent", || cluster.meta().calls("Mutate") > 1).await;
+        wait_until("it is sent", || cluster.meta().calls("Mutate") > 1).await;
         cancelled.store(true, Ordering::Release);
     };
     let (result, ()) = tokio::join!(
@@ -333,7 +334,7 @@ async fn append_is_not_repeated_if_its_session_expires_after_a_lost_response() {
     let expire = async {
         let size =
             || cluster.state(|state| state.namespace().getattr(log.ino()).expect("exists").size);
-        eventually("the commit is applied", || size() == 2).await;
+        wait_until("the commit is applied", || size() == 2).await;
         cluster.expire_sessions().await;
         cluster.meta().heal();
     };
@@ -397,7 +398,7 @@ async fn grant_that_arrives_after_the_report_to_a_new_leader_is_not_trusted() {
     let mut locking = std::pin::pin!(locks.try_lock(ino, request, false));
     tokio::select! {
         outcome = &mut locking => panic!("the response was not held: {outcome:?}"),
-        () = eventually("the lock is granted", || cluster.meta().held_responses() == 1) => {}
+        () = wait_until("the lock is granted", || cluster.meta().held_responses() == 1) => {}
     }
     // The response reaches the client, but the calling thread is not scheduled to look at it.
     cluster.heal();
@@ -558,7 +559,7 @@ fn next_process_resumes_the_session_without_its_leftovers() {
             1
         );
 
-        eventually("only the session is recorded", || {
+        wait_until("only the session is recorded", || {
             reopen_records().1.len() == 1
         })
         .await;

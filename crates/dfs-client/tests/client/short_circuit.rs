@@ -5,8 +5,9 @@ use std::{fs::File, os::unix::fs::FileExt as _};
 use dfs_client::{Client, ClusterFile, Options};
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
 use dfs_storage::engine::inspect;
+use dfs_test_wait::wait_until;
 
-use crate::{eventually, pattern, put, read_all};
+use crate::{pattern, put, read_all};
 
 const CHUNK: usize = 1 << 20;
 const BLOCK: usize = 4096;
@@ -103,7 +104,7 @@ async fn flipped_bit_is_never_returned_and_is_reported() {
         let stats = dfs.read_stats();
         assert_eq!(stats.short_circuit_opens, 1);
         if stats.short_circuit_bytes == 0 {
-            eventually("the corrupt replica is quarantined", || {
+            wait_until("the corrupt replica is quarantined", || {
                 dir.join("quarantine").read_dir().expect("lists").count() > 0
             })
             .await;

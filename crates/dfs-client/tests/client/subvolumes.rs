@@ -7,13 +7,14 @@ use dfs_client::{
 };
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::v1::{self, log_subvolume::Change};
+use dfs_test_wait::wait_until;
 use dfs_types::{
     InodeId, SubvolumeId,
     credential::{AccessScope, Role},
     subvolume::{Quota, SubvolumePolicy},
 };
 
-use crate::{CHUNK, Cluster, ROOT, eventually, pattern, proxy::Fault};
+use crate::{CHUNK, Cluster, ROOT, pattern, proxy::Fault};
 
 /// A cluster in which `/v` is a subvolume.
 struct Fixture {
@@ -177,7 +178,7 @@ async fn raised_replica_policy_does_not_fail_an_open_file() -> io::Result<()> {
 
     let file = dfs.create("/v/g").await?;
     file.write_at(&data, 0).await?;
-    eventually("the chunks are stored", || fixture.cluster.puts() == 4).await;
+    wait_until("the chunks are stored", || fixture.cluster.puts() == 4).await;
     fixture.set_replicas(3).await;
     file.close().await?;
     assert!(dfs.read("/v/g").await? == data);

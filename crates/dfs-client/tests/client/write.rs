@@ -7,11 +7,12 @@ use dfs_client::{
 };
 use dfs_fsm::Command;
 use dfs_proto::v1::{self, log_administer::Action};
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, InodeId, SetAttr};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    ALWAYS, CHUNK, Cluster, ROOT, SHORT_DEADLINE, commit, content, create, eventually, pattern,
+    ALWAYS, CHUNK, Cluster, ROOT, SHORT_DEADLINE, commit, content, create, pattern,
     proxy::{Fault, REPLICATE_BATCH},
     put, read_all,
 };
@@ -198,7 +199,7 @@ async fn reads_and_writes_continue_while_a_commit_is_unresolved() {
     let meanwhile = async {
         let size =
             || cluster.state(|state| state.namespace().getattr(file.ino()).expect("exists").size);
-        eventually("the commit is applied", || size() == 6).await;
+        wait_until("the commit is applied", || size() == 6).await;
         file.write_at(0, b"A").await.expect("written");
         file.append(b"g", AppendEnd::Complete)
             .await
@@ -280,7 +281,7 @@ async fn staged_chunks_outlive_a_commit_that_is_given_up() {
     committed.expect_err("was given up");
     // Garbage collection would reach the staging inode no later than this one.
     drop(witness);
-    eventually("the witness is collected", || !exists(witness_ino)).await;
+    wait_until("the witness is collected", || !exists(witness_ino)).await;
     assert!(exists(InodeId(file.ino().0 + 1)));
 
     cluster.heal();
@@ -353,12 +354,12 @@ async fn dropped_file_releases_its_name_and_chunks() {
     file.write_at(0, &pattern(2 * CHUNK, 3))
         .await
         .expect("written");
-    eventually("the chunks are stored", || cluster.replica_count() == 6).await;
+    wait_until("the chunks are stored", || cluster.replica_count() == 6).await;
     drop(file);
     dfs.mkdir(ROOT, b"f", 0o755, 0, 0)
         .await
         .expect("the reservation has ended");
-    eventually("the chunks are deleted", || cluster.replica_count() == 0).await;
+    wait_until("the chunks are deleted", || cluster.replica_count() == 0).await;
 }
 
 #[tokio::test]
@@ -372,12 +373,12 @@ async fn overwritten_chunks_are_deleted_before_the_first_commit() {
         data = pattern(2 * CHUNK, round);
         file.write_at(0, &data).await.expect("written");
     }
-    eventually("only the last two chunks are left", || {
+    wait_until("only the last two chunks are left", || {
         cluster.puts() >= 10 && cluster.replica_count() == 6
     })
     .await;
     file.truncate(1).await.expect("truncated");
-    eventually("one chunk is left", || cluster.replica_count() == 3).await;
+    wait_until("one chunk is left", || cluster.replica_count() == 3).await;
     assert!(!file.is_created());
     commit(&file).await;
     assert_eq!(content(&dfs, file.ino()).await, data[..1]);
@@ -562,7 +563,7 @@ async fn commit_outlasts_an_outage_after_its_caller_has_timed_out() {
         sleep(SHORT_DEADLINE).await;
         assert!(file.failure().is_none() && file.is_dirty());
         cluster.heal();
-        eventually("the commit finishes", || !file.is_dirty()).await;
+        wait_until("the commit finishes", || !file.is_dirty()).await;
     }
     assert_eq!(content(&dfs, file.ino()).await, b"oldonetwo");
 }
@@ -578,7 +579,7 @@ async fn discard_gives_up_a_stalled_commit() {
     let mutations = cluster.meta().calls("Mutate");
     file.write_at(0, b"new").await.expect("written");
     let discard = async {
-        eventually("the commit is sent", || {
+        wait_until("the commit is sent", || {
             cluster.meta().calls("Mutate") > mutations
         })
         .await;
@@ -600,7 +601,7 @@ async fn commit_stores_a_chunk_again_after_the_removal_of_its_nodes() {
     let file = create(&dfs, "f").await;
     let data = pattern(CHUNK + 1, 5);
     file.write_at(0, &data).await.expect("buffered");
-    eventually("the first chunk is stored", || cluster.replica_count() == 3).await;
+    wait_until("the first chunk is stored", || cluster.replica_count() == 3).await;
     let nodes: Vec<_> = cluster.state(|state| {
         let nodes = state.cluster().nodes().iter();
         nodes.map(|node| (node.name.clone(), node.id)).collect()
@@ -634,7 +635,7 @@ async fn full_cluster_fails_the_file_until_it_is_discarded() {
     file.write_at(0, &pattern(CHUNK + 1, 5))
         .await
         .expect("buffered");
-    eventually("the upload fails", || file.failure().is_some()).await;
+    wait_until("the upload fails", || file.failure().is_some()).await;
     let error = file
         .commit(CommitMode::Foreground)
         .await
@@ -718,7 +719,7 @@ async fn staged_clone_is_protected_until_its_client_ends() {
     sleep(Duration::from_secs(3)).await;
     assert_eq!(read_all(&target).await, b"hared");
     dfs.close().await;
-    eventually("the staging inode is released", || {
+    wait_until("the staging inode is released", || {
         cluster.replica_count() == 0
     })
     .await;

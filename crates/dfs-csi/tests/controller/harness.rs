@@ -1,10 +1,7 @@
 //! A cluster, a controller process, and shorthands for CSI calls.
 
 use std::{
-    collections::HashMap,
-    fmt::Debug,
-    os::unix::process::ExitStatusExt as _,
-    time::{Duration, Instant},
+    collections::HashMap, fmt::Debug, os::unix::process::ExitStatusExt as _, time::Duration,
 };
 
 use dfs_admin_client::AdminClient;
@@ -25,6 +22,7 @@ use dfs_csi::{
 use dfs_local_cluster::{ClusterOptions, LocalCluster};
 use dfs_proto::v1;
 use dfs_rpc::join::JoinToken;
+use dfs_test_wait::wait_for;
 use dfs_types::credential::{AccessScope, Role};
 use tempfile::TempDir;
 use tokio::{
@@ -36,7 +34,6 @@ use tonic::{Code, Status, transport::Channel};
 pub(crate) const MIB: i64 = 1 << 20;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const KEY_FILE: &str = "driver.key";
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster with a controller whose root is `/csi`.
 pub(crate) struct Fixture {
@@ -409,18 +406,4 @@ pub(crate) async fn retry<T>(call: impl AsyncFn() -> Result<T, Status>) -> T {
         Err(status) => panic!("{status:?}"),
     })
     .await
-}
-
-pub(crate) async fn wait_for<T>(condition: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = poll().await {
-            return value;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting until {condition}"
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use dfs_csi::{capability::VolumeAccess, csi};
+use dfs_test_wait::wait_for;
 use dfs_types::{SnapshotId, SubvolumeId};
 use tonic::{Code, Request};
 
 use crate::harness::{
     Fixture, MIB, assert_code, empty_volume, from_snapshot, from_volume, path, range, retry,
-    wait_for,
 };
 
 /// Creates a volume with a small tree, whose file `dir/file` contains `original`.

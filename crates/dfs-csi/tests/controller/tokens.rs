@@ -3,10 +3,11 @@
 use dfs_client::ErrorCode;
 use dfs_csi::{capability::VolumeAccess, csi};
 use dfs_rpc::join::{JoinToken, TOKEN_PREFIX};
+use dfs_test_wait::wait_for;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::harness::{Fixture, TIMEOUT, empty_volume, path, retry, wait_for};
+use crate::harness::{Fixture, TIMEOUT, empty_volume, path, retry};
 
 /// Waits until the read-write token of `volume` is valid and not `old`. Checks that `old` is
 /// rejected, and returns the new token.

@@ -24,13 +24,14 @@ use dfs_proto::{
     convert::id_bytes,
     v1::{self, HandshakeRequest, SnapshotPart},
 };
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, Uuid, credential::Role};
 use futures::future::join_all;
 use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use self::group::{Group, TIMEOUT, open_session, restart, short_elections, wait_until};
+use self::group::{Group, TIMEOUT, open_session, restart, short_elections};
 use super::{
     RaftHandle, RaftNode, RaftSettings, inspect, rescue,
     transport::{identity, snapshot_transfer::TransferHeader, wire::WireVoteRequest},

@@ -7,7 +7,8 @@ use std::{
 };
 
 use dfs_client::{CacheStatus, Client, LockRequest, Options};
-use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_local_cluster::LocalCluster;
+use dfs_test_wait::wait_until;
 use dfs_types::{
     Attr, InodeId,
     lock::{LockClass, LockMode},
@@ -17,7 +18,6 @@ use dfs_vfs::{
     OpenMode, WriteOffset,
 };
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
 
 pub(crate) const ROOT: InodeId = InodeId::ROOT;
 pub(crate) const ROOT_USER: Caller = Caller {
@@ -329,19 +329,6 @@ impl File<'_> {
 /// The errno of a call; 0 if it succeeded.
 pub(crate) fn errno<T>(outcome: Result<T, Error>) -> i32 {
     outcome.map_or_else(|error| error.errno(), |_| 0)
-}
-
-/// Polls `condition` until it holds.
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let poll = async {
-        while !condition().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(
-        timeout(Duration::from_secs(60), poll).await.is_ok(),
-        "timed out waiting until {what}"
-    );
 }
 
 /// Runs `future` while no time passes for the mounts of this test, however slow the machine is. The

@@ -1,11 +1,12 @@
 //! When the kernel keeps and drops the pages of a file.
 
-use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_local_cluster::LocalCluster;
+use dfs_test_wait::{wait_until, wait_until_async};
 use dfs_types::lock::LockClass;
 use dfs_vfs::{CacheMode, WriteOffset};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
 
-use crate::harness::{Mount, PageNotification, ROOT_USER, eventually};
+use crate::harness::{Mount, PageNotification, ROOT_USER};
 
 async fn caching_of_next_open(mount: &Mount, name: &str) -> CacheMode {
     let file = mount.file(name, O_RDONLY).await;
@@ -61,7 +62,7 @@ async fn feed_reset_invalidates_the_pages_of_a_changed_open_file() {
     wait_until("it is invalidated", || !b.kernel.notifications().is_empty()).await;
     assert_eq!(file.content().await.unwrap(), "two");
     a.put("f", "three").await;
-    eventually("it is invalidated again", async || {
+    wait_until_async("it is invalidated again", async || {
         b.kernel.notifications().len() == 2
     })
     .await;

@@ -6,14 +6,14 @@ use std::{
 };
 
 use dfs_client::RenameFlags;
-use dfs_local_cluster::{LocalCluster, wait_until};
+use dfs_local_cluster::LocalCluster;
+use dfs_test_wait::{wait_until, wait_until_async};
 use dfs_types::{SetAttr, SetTime, Timestamp, lock::LockClass};
 use dfs_vfs::{Caller, CheckpointLog, FallocateMode, MountOptions, Visibility, WriteOffset};
 use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::harness::{
-    LONG_DEADLINE, Mount, NOBODY, ROOT, ROOT_USER, connect, errno, eventually, options,
-    with_stopped_clock,
+    LONG_DEADLINE, Mount, NOBODY, ROOT, ROOT_USER, connect, errno, options, with_stopped_clock,
 };
 
 fn periodic() -> MountOptions {
@@ -168,7 +168,7 @@ async fn f3_private_files_wait_for_their_writer_and_shared_ones_do_not() {
     log.append("!").await.unwrap();
     redirected.pwrite(4, "!").await.unwrap();
     for name in ["log", "redirected"] {
-        eventually(name, async || b.cat(name).await.unwrap() == "data!").await;
+        wait_until_async(name, async || b.cat(name).await.unwrap() == "data!").await;
     }
     assert_eq!(b.cat("new").await, None);
     assert_eq!(b.cat("rewritten").await.unwrap(), "old");
@@ -189,7 +189,7 @@ async fn f3_live_visibility_starts_every_file_shared() {
     let b = Mount::new(&cluster).await;
     let file = a.file("f", O_CREAT | O_TRUNC | O_WRONLY).await;
     file.pwrite(0, "data").await.unwrap();
-    eventually("it is visible", async || {
+    wait_until_async("it is visible", async || {
         b.cat("f").await.as_deref() == Some("data")
     })
     .await;
@@ -431,7 +431,7 @@ async fn f5_open_handles_follow_the_inode_even_after_unlink() {
     assert_eq!(writer.attr().await.nlink, 0);
     writer.pwrite(0, "two").await.unwrap();
     writer.fsync().await.unwrap();
-    eventually("the reader follows", async || {
+    wait_until_async("the reader follows", async || {
         reader.content().await.unwrap() == "two"
     })
     .await;
@@ -478,7 +478,7 @@ async fn f5_open_files_outlast_a_metadata_outage() {
     }
     cluster.start_meta(0).await;
     let b = Mount::new(&cluster).await;
-    eventually("the background commit ends", async || {
+    wait_until_async("the background commit ends", async || {
         b.cat("f").await.unwrap() == "Content"
     })
     .await;

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use dfs_fsm::Command;
 use dfs_local_cluster::LocalCluster;
 use dfs_proto::v1::{self, log_subvolume::Change};
+use dfs_test_wait::wait_until_async;
 use dfs_types::{lock::LockClass, subvolume::Quota};
 use dfs_vfs::WriteOffset;
 use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::{
-    harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, errno, eventually, options},
+    harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, errno, options},
     subvolumes::{create, propose, subvolume},
 };
 
@@ -186,7 +187,7 @@ async fn data_of_a_close_that_times_out_is_saved_after_the_outage() {
     cluster.start_storage(0).await;
     cluster.start_storage(1).await;
     // The nodes may take longer than the short deadline to return.
-    eventually("the data is saved", async || {
+    wait_until_async("the data is saved", async || {
         mount.fsyncdir(ROOT).await.is_ok()
     })
     .await;

@@ -1,9 +1,8 @@
 //! Nodes with more chunks than a request scans or one command drops.
 
-use std::time::Duration;
-
 use dfs_fsm::{Command, EventKind, MetaState, test_support::check};
 use dfs_proto::v1::{self, log_administer::Action};
+use dfs_test_wait::{wait_until, wait_until_async};
 use dfs_types::{ChunkId, NodeId};
 
 use super::cluster::{TestClient, TestCluster, no_failure_detection};
@@ -37,17 +36,6 @@ async fn apply(cluster: &TestCluster, command: Command) {
         .expect("command succeeds");
 }
 
-async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
-    let poll = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), poll)
-        .await
-        .expect("the condition becomes true");
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn large_scan_runs_in_the_background_and_records_an_event() {
@@ -71,7 +59,10 @@ async fn large_scan_runs_in_the_background_and_records_an_event() {
     ];
     for (change, under_replicated) in changes {
         apply(&cluster, change).await;
-        wait_until(async || !cluster.status().await.recomputing).await;
+        wait_until_async("the statistics are recomputed", async || {
+            !cluster.status().await.recomputing
+        })
+        .await;
         let chunks = cluster.status().await.chunks.expect("present");
         assert_eq!(chunks.total, count);
         assert_eq!(chunks.under_replicated, under_replicated);
@@ -87,7 +78,10 @@ async fn large_scan_runs_in_the_background_and_records_an_event() {
             .after(0)
             .any(|event| event.kind == expected)
     };
-    wait_until(async || cluster.raft().read_local(is_recorded)).await;
+    wait_until("the event is recorded", || {
+        cluster.raft().read_local(is_recorded)
+    })
+    .await;
     cluster.stop().await;
 }
 
@@ -102,7 +96,10 @@ async fn leader_drops_all_replicas_of_a_removed_node() {
     )
     .await;
     let is_forgotten = |state: &MetaState| state.chunks().summary().replicas_on(node).chunks == 0;
-    wait_until(async || cluster.raft().read_local(is_forgotten)).await;
+    wait_until("the replicas are dropped", || {
+        cluster.raft().read_local(is_forgotten)
+    })
+    .await;
     let chunks = cluster.status().await.chunks.expect("present");
     assert_eq!(chunks.under_replicated, count);
     assert_eq!(cluster.raft().read_local(check), Ok(()));

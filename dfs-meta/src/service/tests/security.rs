@@ -1,6 +1,6 @@
 //! Tokens, joins, refreshes, revocation and the audit trail on a single metadata node.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dfs_fsm::{Command, CredentialRecord, EventKind, TokenRecord};
 use dfs_proto::{
@@ -20,6 +20,7 @@ use dfs_rpc::{
     security::{CertificateIssuer, Credentials, Dialer, generate_authority, wall_clock_ns},
     transport::{self, Channel},
 };
+use dfs_test_wait::wait_until;
 use dfs_types::{
     CredentialId, ErrorCode, InodeId,
     credential::{AccessScope, Role},
@@ -35,14 +36,6 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const PUBLIC_KEY: &str = "3059301306072a8648ce3d020106082a8648ce3d03010703420004\
     6b17d1f2e12c4247f8bce6e563a440f277037d812deb33a0f4a13945d898c296\
     4fe342e2fe1a7f9b8ee7eb4a7c0f9e162bce33576b315ececbb6406837bf51f5";
-
-pub(super) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
 
 pub(super) fn leader_client(address: String, credentials: &Credentials) -> LeaderClient {
     let backoff = BackoffPolicy {

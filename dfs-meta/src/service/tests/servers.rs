@@ -8,10 +8,11 @@ use dfs_proto::{
     v1::{self, security_service_client::SecurityServiceClient},
 };
 use dfs_rpc::security::{Credentials, generate_authority};
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, credential::Role};
 use tokio::time::Instant;
 
-use super::security::{audit_trail, leader_client, refresh, wait_until};
+use super::security::{audit_trail, leader_client, refresh};
 use crate::{
     config::Config,
     leader::{Controller, LeaderSettings},

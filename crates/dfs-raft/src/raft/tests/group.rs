@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use dfs_fsm::{Command, CommandReply};
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
 use dfs_rpc::{security::DataEncryption, server::Router, transport};
+use dfs_test_wait::wait_until;
 use dfs_types::{ErrorCode, SessionId, Uuid, credential::Role};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -218,16 +219,6 @@ impl RunningNode {
             .unwrap();
         self.node.stop().await;
     }
-}
-
-/// Polls until `condition` holds.
-pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let polling = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    timeout(TIMEOUT, polling).await.expect(what);
 }
 
 /// Starts a node without a listener.

@@ -2,11 +2,12 @@
 
 use dfs_fsm::Command;
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
+use dfs_test_wait::wait_until;
 use openraft::{
     entry::RaftEntry as _, raft::AppendEntriesRequest, storage::RaftLogStorageExt as _,
 };
 
-use super::group::{Group, TIMEOUT, wait_until};
+use super::group::{Group, TIMEOUT};
 use crate::{
     raft::{
         local::history::KEEPS_ENTRIES,

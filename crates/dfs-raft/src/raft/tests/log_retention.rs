@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use dfs_test_wait::wait_until;
+
 use super::{
     corrupt_store::purge_log,
-    group::{Group, TIMEOUT, wait_until},
+    group::{Group, TIMEOUT},
     sessions, short_log,
 };
 use crate::raft::{log::compaction::ENTRY_MEMORY_BYTES, transport::peer::Peer};

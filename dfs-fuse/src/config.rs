@@ -79,8 +79,8 @@ pub(crate) struct Args {
     /// Keep flock and fcntl locks local to this mount
     #[arg(long, env = "DFS_LOCAL_LOCKS")]
     pub(crate) local_locks: bool,
-    /// Maximum timeout of names and attributes in the kernel, and with --stale in the mount; 0 or none
-    /// disables caching
+    /// Maximum timeout of names and attributes in the kernel, and with --stale in the mount; 0 or
+    /// none disables caching
     #[arg(
         long,
         env = "DFS_ATTR_TIMEOUT",
@@ -106,7 +106,8 @@ pub(crate) struct Args {
         default_value = "commit"
     )]
     pub(crate) visibility: Visibility,
-    /// In directories that only this mount uses, return before a change is durable, as a local disk does
+    /// In directories that only this mount uses, return before a change is durable, as a local disk
+    /// does
     #[arg(long, env = "DFS_WRITE_BEHIND")]
     pub(crate) write_behind: bool,
     /// Wait for an unreachable cluster indefinitely; blocked processes can still be killed

@@ -63,7 +63,8 @@ pub struct Config {
     #[arg(long, default_value = "meta-1", value_name = "NAME")]
     pub name: String,
     /// Raft id of a new node, which `dfsctl join` obtains from the cluster; a data directory keeps
-    /// the id that it has [default: the numeric suffix of the name, as in `meta-2`, or a hash of it]
+    /// the id that it has [default: the numeric suffix of the name, as in `meta-2`, or a hash of
+    /// it]
     #[arg(long, value_name = "N", conflicts_with = "peers",
           value_parser = clap::value_parser!(u64).range(1..1 << 63))]
     pub raft_id: Option<u64>,

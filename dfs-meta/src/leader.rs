@@ -52,25 +52,26 @@
 //! | `load` | load of clients, directories and nodes, and its history | |
 //!
 //! `nodes::heartbeat`, `nodes::registration`, `nodes::node_admin`, `nodes::classes`,
-//! `chunks::replication` and `stats` have no state; they coordinate several components for one kind of
-//! request. One `housekeeping` task does the periodic work that needs neither the disk nor a proposal,
-//! such as dropping expired entries. The `handover` task gives up the leadership if most storage nodes
-//! cannot reach this node.
+//! `chunks::replication` and `stats` have no state; they coordinate several components for one kind
+//! of request. One `housekeeping` task does the periodic work that needs neither the disk nor a
+//! proposal, such as dropping expired entries. The `handover` task gives up the leadership if most
+//! storage nodes cannot reach this node.
 //!
 //! # Concurrency
 //!
 //! Every component has its own lock and holds references only to the components that are created
-//! before it in `Leader::new`. It may call those while holding its lock, so that is the lock
-//! order. No lock is held across an `await`, except the one that serializes changes to the settings
-//! of subvolumes, and the passes of `expiry`. Reading the replicated state takes no lock, but may wait for the disk.
+//! before it in `Leader::new`. It may call those while holding its lock, so that is the lock order.
+//! No lock is held across an `await`, except the one that serializes changes to the settings of
+//! subvolumes, and the passes of `expiry`. Reading the replicated state takes no lock, but may wait
+//! for the disk.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `rebalance`, `trim`,
-//! `compaction`, `stripes`, `gc`) work on a snapshot of the replicated state and on copies of the node and pin
-//! tables, and mutations, renewals, file locks and allocations take neither a planner's lock nor
-//! that of the job table. A planner reads records inside `allow_blocking`, a bounded number per
-//! round, and keeps no snapshot between rounds. These locks are `PlannerMutex`es, so a heartbeat
-//! that waits for one delays no other task. Allocation reads a status that `gc` publishes, and
-//! mutations send messages to `replicas`.
+//! `compaction`, `stripes`, `gc`) work on a snapshot of the replicated state and on copies of the
+//! node and pin tables, and mutations, renewals, file locks and allocations take neither a
+//! planner's lock nor that of the job table. A planner reads records inside `allow_blocking`, a
+//! bounded number per round, and keeps no snapshot between rounds. These locks are
+//! `PlannerMutex`es, so a heartbeat that waits for one delays no other task. Allocation reads a
+//! status that `gc` publishes, and mutations send messages to `replicas`.
 //!
 //! Every background task runs independently: an error or panic in one is logged, and affects
 //! neither its next round nor the other tasks.
@@ -285,7 +286,8 @@ impl Leader {
         self.gc.unlinked_excess()
     }
 
-    /// Counts the file `ino`, which is older than `subvolume` and not in it, among its unlinked files.
+    /// Counts the file `ino`, which is older than `subvolume` and not in it, among its unlinked
+    /// files.
     pub(crate) fn adopt_unlinked_file(&self, ino: InodeId, subvolume: SubvolumeId) {
         self.gc.adopt(ino, subvolume);
     }
@@ -388,7 +390,8 @@ impl Leader {
         self.term.number()
     }
 
-    /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its term.
+    /// Returns an id that, unlike the Raft term, also changes when the leader restarts within its
+    /// term.
     pub(crate) fn incarnation(&self) -> u64 {
         self.term.incarnation()
     }
@@ -440,8 +443,9 @@ pub(crate) fn whole_seconds(ns: i64) -> u32 {
     u32::try_from(ns.max(0) / 1_000_000_000).unwrap_or(u32::MAX)
 }
 
-/// Returns the time between two searches for the files or chunks that have reached an age of `after_s`.
-/// Each is then read a bounded number of times before it is due, and is late by about 4 % at most.
+/// Returns the time between two searches for the files or chunks that have reached an age of
+/// `after_s`. Each is then read a bounded number of times before it is due, and is late by about
+/// 4 % at most.
 fn aging_interval(after_s: u32) -> Duration {
     Duration::from_secs((after_s / 24).min(24 * 3600).into())
 }

@@ -2,8 +2,8 @@
 //! in `dfs_proto::convert`) and translate them into state reads, Raft commands and calls to the
 //! leader's components.
 //!
-//! Each RPC is a `handle_*` function. The module `dispatch` authenticates a request, and has the table
-//! that names the handler of every RPC. The handlers are grouped by subject:
+//! Each RPC is a `handle_*` function. The module `dispatch` authenticates a request, and has the
+//! table that names the handler of every RPC. The handlers are grouped by subject:
 //!
 //! | module | RPCs |
 //! |---|---|
@@ -15,7 +15,8 @@
 //! | `security` | joins, credentials, tokens, S3 access keys; also the access checks of all handlers |
 //!
 //! The other modules serve the handlers: `limits` bounds the resources that one client can use,
-//! `follower` admits reads with a staleness bound, and `scan_stream` streams the results of long scans.
+//! `follower` admits reads with a staleness bound, and `scan_stream` streams the results of long
+//! scans.
 //!
 //! Only the leader serves requests, except for `MetaStatus` and reads with a staleness bound.
 //! Otherwise followers respond with `NotLeader` and the leader's address.

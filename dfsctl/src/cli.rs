@@ -63,7 +63,8 @@ pub enum Command {
     /// Download a file or directory tree
     ///
     /// As with cp(1), the copy is placed inside DST if that is a directory. Each file is replaced
-    /// atomically. If a file changes meanwhile, its download restarts, and fails after a few attempts.
+    /// atomically. If a file changes meanwhile, its download restarts, and fails after a few
+    /// attempts.
     ///
     /// -r copies symbolic links, modes and modification times, and skips files whose size and time
     /// match. Write SRC/. to copy a directory's contents, and to continue an interrupted copy.
@@ -192,8 +193,8 @@ pub enum Command {
     /// Show the live load by client, directory and storage node
     ///
     /// Keys: 1 to 4 or Tab select the view, s and S the sort column, r reverses the order, the
-    /// arrow keys scroll, p pauses and q quits. Without a terminal, or with --once or --json, prints
-    /// the current load and exits.
+    /// arrow keys scroll, p pauses and q quits. Without a terminal, or with --once or --json,
+    /// prints the current load and exits.
     #[command(after_help = examples!["dfsctl top", "dfsctl top --once"])]
     Top(top::TopArgs),
     /// Serve the web console
@@ -208,8 +209,8 @@ pub enum Command {
     Console(console::ConsoleArgs),
     /// Show used and available space
     ///
-    /// Sizes count every replica. STORABLE is the amount of file data that still fits. BACKUPS is the
-    /// part of USED that only metadata backups hold; see `dfsctl meta release-backups`.
+    /// Sizes count every replica. STORABLE is the amount of file data that still fits. BACKUPS is
+    /// the part of USED that only metadata backups hold; see `dfsctl meta release-backups`.
     #[command(after_help = examples!["dfsctl df"])]
     Df,
     /// Show the bytes and inodes that a directory uses
@@ -318,8 +319,9 @@ pub enum Command {
     Erasure(erasure::ErasureArgs),
     /// Show the storage classes
     ///
-    /// The class of a storage node is ssd, hdd, or the name that it was given. INCOMING is the data that
-    /// has yet to move to a class. IF IT FAILS names the data that cannot be read without the class.
+    /// The class of a storage node is ssd, hdd, or the name that it was given. INCOMING is the data
+    /// that has yet to move to a class. IF IT FAILS names the data that cannot be read without the
+    /// class.
     #[command(after_help = examples!["dfsctl class list"])]
     Class(class::ClassArgs),
     /// Create a cluster, with this machine as its first metadata node
@@ -369,9 +371,9 @@ pub enum Command {
     Ca(ca::CaArgs),
     /// Check this machine and its connection to the cluster
     ///
-    /// Checks FUSE, kernel features, limits, disks, credentials, ports, clocks and mounts, and prints
-    /// the next step for each problem. Works without credentials, without a cluster and with hung
-    /// mounts. A support bundle adds status, events, options and logs, but no keys or tokens.
+    /// Checks FUSE, kernel features, limits, disks, credentials, ports, clocks and mounts, and
+    /// prints the next step for each problem. Works without credentials, without a cluster and with
+    /// hung mounts. A support bundle adds status, events, options and logs, but no keys or tokens.
     ///
     /// Exits with 9 if a check warns and with 5 if a check fails.
     #[command(after_help = examples!["dfsctl doctor", "dfsctl doctor --bundle /tmp/dfs-support.tar.gz"])]

@@ -126,8 +126,8 @@ impl Context {
         self.runtime.block_on(session)
     }
 
-    /// Like [`Context::with_client`], for `work` that only reads the health of the cluster, which the
-    /// credentials of a local server may do too.
+    /// Like [`Context::with_client`], for `work` that only reads the health of the cluster, which
+    /// the credentials of a local server may do too.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -140,9 +140,10 @@ impl Context {
         })
     }
 
-    /// Runs `command`, which needs the RPC `path`. Unless the user has named a credentials file, those of
-    /// this machine's servers stand in for a default file that is missing, insufficient or rejected.
-    /// `command` is repeated after a denial, so it must have no effect before its first request.
+    /// Runs `command`, which needs the RPC `path`. Unless the user has named a credentials file,
+    /// those of this machine's servers stand in for a default file that is missing, insufficient or
+    /// rejected. `command` is repeated after a denial, so it must have no effect before its first
+    /// request.
     ///
     /// # Errors
     /// That of `command`. If all credentials are denied, the first denial.

@@ -39,8 +39,9 @@ pub(crate) struct MountedCluster {
 }
 
 impl MountedCluster {
-    /// Returns the metadata nodes of the cluster. The mount table has those of the time of mounting, which
-    /// may all be gone. Unless they are the `expected` ones, this therefore asks the mount's process.
+    /// Returns the metadata nodes of the cluster. The mount table has those of the time of
+    /// mounting, which may all be gone. Unless they are the `expected` ones, this therefore asks
+    /// the mount's process.
     pub(crate) async fn current_addresses(&self, expected: &[String]) -> Vec<String> {
         if self.addresses == expected {
             return self.addresses.clone();

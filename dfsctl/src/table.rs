@@ -33,7 +33,8 @@ impl<'a, T> Table<'a, T> {
         self.column(header, CellAlignment::Right, &|item| cell(item).to_string())
     }
 
-    /// Adds a left-aligned column, unless no item has a value for it. A missing value is shown as `-`.
+    /// Adds a left-aligned column, unless no item has a value for it. A missing value is shown as
+    /// `-`.
     pub(crate) fn optional<C: Display>(
         self,
         header: &'a str,

@@ -1,9 +1,9 @@
 //! Builds and finds the programs under test.
 //!
 //! Cargo builds only the programs of a test's own package, and does not know that these tests run
-//! those of other packages. A test therefore calls cargo itself, once, so that it never runs a program
-//! that is older than its source. The programs get the profile `checked` even if the test has another,
-//! because unoptimized servers would make the tests several times slower.
+//! those of other packages. A test therefore calls cargo itself, once, so that it never runs a
+//! program that is older than its source. The programs get the profile `checked` even if the test
+//! has another, because unoptimized servers would make the tests several times slower.
 
 use std::{
     env,
@@ -17,8 +17,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 /// The Cargo profile of the programs that a test builds.
 const PROFILE: &str = "checked";
 
-/// The environment variable that names a directory with programs to run as they are, such as those of
-/// an earlier release.
+/// The environment variable that names a directory with programs to run as they are, such as those
+/// of an earlier release.
 pub const DIRECTORY_VARIABLE: &str = "DFS_TEST_PROGRAMS";
 
 /// Path of the program `name` (`dfs-meta`, `dfs-storage`, `mount.dfs`, `dfsctl`).
@@ -76,8 +76,8 @@ fn build(target: &Path) -> Result<()> {
         .args(["--features", "dfs-s3/gateway", "--ignore-rust-version"])
         .arg("--target-dir")
         .arg(target);
-    // Cargo has set these for the test. Build scripts watch some of them, so the next ordinary build
-    // would compile their packages again.
+    // Cargo has set these for the test. Build scripts watch some of them, so the next ordinary
+    // build would compile their packages again.
     for (key, _) in env::vars_os() {
         let name = key.to_string_lossy();
         if name.starts_with("CARGO_PKG_")

@@ -8,8 +8,9 @@
 //! acknowledged must be readable (`audit`). The histories of the register workload must be
 //! linearizable (`checker`). In [`run`], two S3 gateways suffer the same faults, and that workload
 //! uses them as well as the mounts. In every run, chunks move between storage classes and files
-//! expire (`lifecycle`), and the storage nodes are uneven and partly full (`growth`). Except under gray
-//! faults, the schedule also starts and stops rebalances, and one that is left running must end.
+//! expire (`lifecycle`), and the storage nodes are uneven and partly full (`growth`). Except under
+//! gray faults, the schedule also starts and stops rebalances, and one that is left running must
+//! end.
 //!
 //! During faults, operations may fail, but only within their deadline. The following always fail
 //! the test: corrupt data, loss of acknowledged data, operations that exceed their deadline,
@@ -47,7 +48,8 @@ use crate::Cluster;
 /// Settings of a run.
 #[derive(Clone, Debug)]
 pub struct ChaosSettings {
-    /// Seed of the first round. Each further round adds 1. It also selects the disks of the cluster.
+    /// Seed of the first round. Each further round adds 1. It also selects the disks of the
+    /// cluster.
     pub seed: u64,
     /// Number of rounds on the same cluster.
     pub rounds: u64,
@@ -71,8 +73,8 @@ pub struct ChaosReport {
     pub event_counts: BTreeMap<String, u64>,
     /// Operations of the register workload: the total, and the number with an unknown outcome.
     pub operations: (usize, usize),
-    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree, snapshot,
-    /// quota, lifecycle and S3 workloads.
+    /// Success and failure counts of each command (`cp`, `mv`, ...) of the directory tree,
+    /// snapshot, quota, lifecycle and S3 workloads.
     pub command_counts: BTreeMap<String, (u64, u64)>,
     /// Files acknowledged in the directory tree workload and in the register workload.
     pub acknowledged: (usize, usize),
@@ -153,8 +155,9 @@ impl fmt::Display for ChaosReport {
 const SMALL_DISKS: [(&str, u64); 2] = [("storage-4", 768 << 20), ("meta-3", 256 << 20)];
 /// The `timeout` option of the mounts. The deadline of an operation is four times as long.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The `timeout` option of the mounts under gray faults. It is longer than the pause that a failover
-/// or a sick mount may cause, but shorter than many faults, so waiting for a fault to end is an error.
+/// The `timeout` option of the mounts under gray faults. It is longer than the pause that a
+/// failover or a sick mount may cause, but shorter than many faults, so waiting for a fault to end
+/// is an error.
 const GRAY_MOUNT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of mounts.
 const MOUNT_COUNT: usize = 3;

@@ -64,8 +64,8 @@ impl Builder {
         self
     }
 
-    /// Sets the number of S3 gateways (none by default), which serve plain HTTP and are named `s3-1`
-    /// and so on.
+    /// Sets the number of S3 gateways (none by default), which serve plain HTTP and are named
+    /// `s3-1` and so on.
     #[must_use]
     pub fn gateways(mut self, count: usize) -> Self {
         self.gateways = count;
@@ -87,8 +87,8 @@ impl Builder {
         self
     }
 
-    /// Assigns `classes` to the storage nodes in turn: with `["ssd", "hdd"]`, the odd nodes are `ssd`.
-    /// By default, each node detects its class.
+    /// Assigns `classes` to the storage nodes in turn: with `["ssd", "hdd"]`, the odd nodes are
+    /// `ssd`. By default, each node detects its class.
     #[must_use]
     pub fn storage_classes(mut self, classes: &[&str]) -> Self {
         self.storage_classes = classes.iter().map(|&class| class.to_owned()).collect();
@@ -437,8 +437,8 @@ impl Cluster {
         self.dir.disable_cleanup(true);
     }
 
-    /// Records that the caller has checked the logs, so that they are not printed when the cluster is
-    /// dropped.
+    /// Records that the caller has checked the logs, so that they are not printed when the cluster
+    /// is dropped.
     pub(crate) fn mark_finished(&mut self) {
         self.finished = true;
     }
@@ -809,9 +809,9 @@ impl Cluster {
 
     /// Runs `dfsctl explain` for a healthy file, and returns its output.
     ///
-    /// The command times a request to each node, and fails if one takes a quarter of a second. That happens
-    /// on a busy machine, so it is accepted here. The output then names the slow nodes instead of describing
-    /// the replicas.
+    /// The command times a request to each node, and fails if one takes a quarter of a second. That
+    /// happens on a busy machine, so it is accepted here. The output then names the slow nodes
+    /// instead of describing the replicas.
     ///
     /// # Errors
     /// The command fails for another reason. The error contains its output.

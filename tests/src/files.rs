@@ -133,8 +133,8 @@ pub fn sha256_of(bytes: &[u8]) -> String {
 /// Runs a program, which must succeed, and returns its output.
 ///
 /// # Errors
-/// The program cannot be started or fails. The error contains its output. If the program, or one that a
-/// shell script names, is not installed, the test is [skipped](crate::require).
+/// The program cannot be started or fails. The error contains its output. If the program, or one
+/// that a shell script names, is not installed, the test is [skipped](crate::require).
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
     if !program.contains('/') {
         require::programs(&[program])?;

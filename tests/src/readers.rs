@@ -40,8 +40,9 @@ pub fn read(file: &File, method: ReadMethod, offset: u64, length: usize) -> io::
             let mapping = SharedMapping::new(file, offset as usize + length, libc::PROT_READ)?;
             let mut copy = scratch_file()?;
             let filled = fill(length, |filled| {
-                // SAFETY: the range lies within the mapping. The kernel reads it, so a page that the
-                // file lacks makes the call fail, where an access by this process would raise SIGBUS.
+                // SAFETY: the range lies within the mapping. The kernel reads it, so a page that
+                // the file lacks makes the call fail, where an access by this process would raise
+                // SIGBUS.
                 let written = unsafe {
                     let source = mapping.address.byte_add(offset as usize + filled);
                     libc::pwrite(copy.as_raw_fd(), source, length - filled, filled as i64)
@@ -65,8 +66,8 @@ pub fn read(file: &File, method: ReadMethod, offset: u64, length: usize) -> io::
     Ok(bytes)
 }
 
-/// Stores `data` at `offset` through a mapping, and has the kernel pass the pages on to the mount, which
-/// does not commit them. The range must lie within the file.
+/// Stores `data` at `offset` through a mapping, and has the kernel pass the pages on to the mount,
+/// which does not commit them. The range must lie within the file.
 ///
 /// # Errors
 /// A system call fails.
@@ -75,7 +76,8 @@ pub fn store(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
     let mapping = SharedMapping::new(file, offset as usize + data.len(), protection)?;
     let source = scratch_file()?;
     source.write_all_at(data, 0)?;
-    // SAFETY: the range lies within the mapping. The kernel writes to it, for the same reason as above.
+    // SAFETY: the range lies within the mapping. The kernel writes to it, for the same reason as
+    // above.
     let stored = unsafe {
         let target = mapping.address.byte_add(offset as usize);
         libc::pread(source.as_raw_fd(), target, data.len(), 0)

@@ -1,9 +1,9 @@
 //! What tests need from the machine.
 //!
-//! Each function fails if this machine lacks what it names. The [runner](crate::runner) then reports
-//! the test as ignored, with that reason, however the test ends. The harness calls these functions
-//! itself before it mounts a file system or creates a disk or a network, so a test states only what
-//! it needs beyond those.
+//! Each function fails if this machine lacks what it names. The [runner](crate::runner) then
+//! reports the test as ignored, with that reason, however the test ends. The harness calls these
+//! functions itself before it mounts a file system or creates a disk or a network, so a test states
+//! only what it needs beyond those.
 
 use std::{
     env,

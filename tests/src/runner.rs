@@ -112,8 +112,8 @@ impl TestDefinition {
             })
             .with_ignored_flag(reason.is_some()),
         };
-        // Filters match this label too, so `cargo test --workspace -- --skip '[cluster]'` runs all unit
-        // tests and the smoke tests.
+        // Filters match this label too, so `cargo test --workspace -- --skip '[cluster]'` runs all
+        // unit tests and the smoke tests.
         trial.with_kind(match self.kind {
             TestKind::Smoke => "smoke",
             TestKind::Exclusive | TestKind::Ordinary => "cluster",
@@ -181,7 +181,8 @@ enum TestOutput {
 /// Runs the tests that the command line selects.
 ///
 /// # Errors
-/// The programs under test cannot be built. In the process of a single test, the error of that test.
+/// The programs under test cannot be built. In the process of a single test, the error of that
+/// test.
 pub fn main() -> Result<ExitCode> {
     let mut tests: Vec<&TestDefinition> = inventory::iter::<TestDefinition>().collect();
     if let [_, flag, name, skip_file] = &env::args().collect::<Vec<_>>()[..]

@@ -15,7 +15,8 @@ use strum::VariantArray as _;
 #[path = "../../dfs-fuse/src/config.rs"]
 mod mount_config;
 
-// The library of the gateway is empty unless it is built with its feature, but its options need no s3s.
+// The library of the gateway is empty unless it is built with its feature, but its options need no
+// s3s.
 #[expect(
     dead_code,
     unreachable_pub,

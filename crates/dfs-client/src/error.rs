@@ -200,8 +200,8 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
-    /// The name of a new file was reserved under an exclusive lease that has lapsed, and another client has
-    /// changed the directory since.
+    /// The name of a new file was reserved under an exclusive lease that has lapsed, and another
+    /// client has changed the directory since.
     #[error(
         "cannot create inode {ino}: this client did not respond for a while, and another one has changed the directory meanwhile; write the file again"
     )]
@@ -245,8 +245,8 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
-    /// The deadline expired while the operation waited for requests that are still being retried. If
-    /// the `cause` is `ClusterTooSmall`, the operation may have given up earlier.
+    /// The deadline expired while the operation waited for requests that are still being retried.
+    /// If the `cause` is `ClusterTooSmall`, the operation may have given up earlier.
     #[error("cannot {operation}: {}", describe_stall(*deadline, cause))]
     Stalled {
         /// The failed operation.

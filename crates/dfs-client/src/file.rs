@@ -19,20 +19,20 @@
 //!
 //! A task takes them in this order, and may skip any:
 //!
-//! 1. The **commit lock** is held for a whole commit, by `CommitBatch` or `LoggedCommit`. A file has
-//!    only one committing layer: a second commit would replace it, or reach the leader first and be
-//!    overwritten by older data. `UncreatedFile` holds the lock too, so that a change of the name
-//!    cannot miss a first commit that is already in flight. A batch locks its files in the order of
-//!    their serial numbers.
+//! 1. The **commit lock** is held for a whole commit, by `CommitBatch` or `LoggedCommit`. A file
+//!    has only one committing layer: a second commit would replace it, or reach the leader first
+//!    and be overwritten by older data. `UncreatedFile` holds the lock too, so that a change of the
+//!    name cannot miss a first commit that is already in flight. A batch locks its files in the
+//!    order of their serial numbers.
 //! 2. The **write lock** ([`WriteLock`]) is held for a whole change of the content, by
 //!    `ContentWriter`, and for the moment in which a commit takes the dirty changes. Without it, a
 //!    commit could publish half of a write, and the pieces of two appends could interleave.
 //! 3. The **lock of the layers** ([`OpenFileState`]) protects all data, and is never held across an
-//!    await. It is the only lock that readers and uploads take, so a writer that waits for memory or a
-//!    commit that waits for the cluster blocks neither.
+//!    await. It is the only lock that readers and uploads take, so a writer that waits for memory
+//!    or a commit that waits for the cluster blocks neither.
 //!
-//! The write-behind log takes the first two locks to send a file. A task must therefore release them
-//! before it waits for the log to send that file.
+//! The write-behind log takes the first two locks to send a file. A task must therefore release
+//! them before it waits for the log to send that file.
 
 mod changes;
 mod commit;
@@ -141,8 +141,8 @@ enum FileOrigin {
 /// An open regular file: its attributes, its cached layout, and uncommitted changes on top.
 ///
 /// Clones share all state. Changes are visible to this file's readers immediately, and to other
-/// clients after [`ClusterFile::commit`]. The file stays usable if it is unlinked. Dropping the last
-/// clone discards uncommitted changes. If this file has created the inode under the write-once
+/// clients after [`ClusterFile::commit`]. The file stays usable if it is unlinked. Dropping the
+/// last clone discards uncommitted changes. If this file has created the inode under the write-once
 /// policy, it also seals the inode, after which the cluster rejects all changes of the content.
 ///
 /// # Failure
@@ -153,10 +153,10 @@ enum FileOrigin {
 /// and reads, writes and commits return the error until [`ClusterFile::discard`] is called. After
 /// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash.
 ///
-/// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another client
-/// has changed the file or taken its name, if they include a clone, or if the session held an
-/// exclusive lock or created the file exclusively.
-/// Even a clean file fails, with [`Error::LockLost`], if the client loses a lock on it.
+/// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another
+/// client has changed the file or taken its name, if they include a clone, or if the session held
+/// an exclusive lock or created the file exclusively. Even a clean file fails, with
+/// [`Error::LockLost`], if the client loses a lock on it.
 ///
 /// # Cancel safety
 /// Every future may be dropped. A write of up to 1 MiB is applied entirely or not at all, and a
@@ -241,8 +241,8 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// Returns an empty file that its first commit creates with the reserved name. `charge` is for its
-    /// inode.
+    /// Returns an empty file that its first commit creates with the reserved name. `charge` is for
+    /// its inode.
     pub(crate) fn new_named(
         context: &Arc<FileContext>,
         reservation: Reservation,
@@ -375,10 +375,10 @@ impl ClusterFile {
         self.layers().has_unsent_changes()
     }
 
-    /// Returns whether a commit of the file has made progress within the last [`crate::Options::deadline`].
-    /// Whoever waits for such a commit should go on waiting: a large one takes any number of steps. An
-    /// upload of the client that advances in the queue of a busy storage node is progress too, unless
-    /// an upload of this file has missed its deadline.
+    /// Returns whether a commit of the file has made progress within the last
+    /// [`crate::Options::deadline`]. Whoever waits for such a commit should go on waiting: a large
+    /// one takes any number of steps. An upload of the client that advances in the queue of a busy
+    /// storage node is progress too, unless an upload of this file has missed its deadline.
     #[must_use]
     pub fn is_commit_advancing(&self) -> bool {
         self.state().is_commit_advancing()
@@ -390,7 +390,8 @@ impl ClusterFile {
         self.layers().replaces_content()
     }
 
-    /// Returns whether there is appended data whose offset is not final, because it is not committed.
+    /// Returns whether there is appended data whose offset is not final, because it is not
+    /// committed.
     #[must_use]
     pub fn has_uncommitted_appends(&self) -> bool {
         self.layers().has_appends()
@@ -414,8 +415,8 @@ impl ClusterFile {
         self.layers().is_covered_by_log()
     }
 
-    /// Puts the commit of a new and small file into the write-behind log, if `append` accepts it and no
-    /// write or commit is in progress. Returns whether it has.
+    /// Puts the commit of a new and small file into the write-behind log, if `append` accepts it
+    /// and no write or commit is in progress. Returns whether it has.
     pub(crate) fn enter_log(&self, append: impl FnOnce(&LoggableFile) -> bool) -> bool {
         let (Ok(_commit_guard), Some(_write_guard)) =
             (self.commit_lock().try_lock(), self.write_lock().try_lock())
@@ -510,9 +511,9 @@ impl ClusterFile {
         self.refresh_if(std::future::ready(true)).await
     }
 
-    /// Like [`ClusterFile::refresh`]. If another client has replaced the beginning of the content, as a
-    /// rewrite does and an append does not, first awaits `adopts_rewrite`, and keeps the old content if
-    /// that yields false.
+    /// Like [`ClusterFile::refresh`]. If another client has replaced the beginning of the content,
+    /// as a rewrite does and an append does not, first awaits `adopts_rewrite`, and keeps the old
+    /// content if that yields false.
     ///
     /// # Errors
     /// Same as [`ClusterFile::refresh`].
@@ -546,21 +547,24 @@ impl ClusterFile {
         read_plan::seek(self.state(), offset, whence).await
     }
 
-    /// Writes `data` at `offset`. Waits only while the memory budget is exhausted or too many chunks
-    /// are in flight. If the range reaches uncommitted appended data, the file is committed first.
+    /// Writes `data` at `offset`. Waits only while the memory budget is exhausted or too many
+    /// chunks are in flight. If the range reaches uncommitted appended data, the file is committed
+    /// first.
     ///
     /// # Errors
-    /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has [failed](Self#failure).
-    /// [`Error::SpaceRefused`], after which the file keeps its earlier writes. They are only a fragment
-    /// of what was intended, so their commit fails with the same error if it would replace all data of
-    /// an existing file, is a [publication](ClusterFile::publish), or creates a write-once file.
+    /// `TooLarge`, `ReadOnly` in a snapshot, [`Error::Stalled`], or the file has
+    /// [failed](Self#failure). [`Error::SpaceRefused`], after which the file keeps its earlier
+    /// writes. They are only a fragment of what was intended, so their commit fails with the same
+    /// error if it would replace all data of an existing file, is a
+    /// [publication](ClusterFile::publish), or creates a write-once file.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         ContentWriter::write(self, WritePosition::At(offset), data).await
     }
 
-    /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as the pages
-    /// of a mapping. The data is accepted also if there is no room for it. At a full quota, its commit
-    /// fails. On a full cluster, a [`CommitMode::Periodic`] commit waits for room, and any other fails.
+    /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as
+    /// the pages of a mapping. The data is accepted also if there is no room for it. At a full
+    /// quota, its commit fails. On a full cluster, a [`CommitMode::Periodic`] commit waits for
+    /// room, and any other fails.
     ///
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
@@ -568,7 +572,8 @@ impl ClusterFile {
         ContentWriter::write(self, WritePosition::Unattended(offset), data).await
     }
 
-    /// Checks that the quota has room at present for filling the holes in `range`. Sets nothing aside.
+    /// Checks that the quota has room at present for filling the holes in `range`. Sets nothing
+    /// aside.
     ///
     /// # Errors
     /// [`Error::SpaceRefused`], which does not fail the file, or the deadline expired.
@@ -636,8 +641,8 @@ impl ClusterFile {
         .await
     }
 
-    /// Returns the size of a file that is not created yet. The size of any other file says nothing about
-    /// the effect of an edit, because another client may have changed it.
+    /// Returns the size of a file that is not created yet. The size of any other file says nothing
+    /// about the effect of an edit, because another client may have changed it.
     fn own_size(&self) -> Result<Option<u64>, Error> {
         let layers = self.state().lock_checked()?;
         Ok(layers.is_new().then(|| layers.size()))
@@ -741,16 +746,16 @@ impl ClusterFile {
     }
 
     /// Commits a file from [`Client::create_unnamed`](crate::Client::create_unnamed) as `name` in
-    /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename, provided
-    /// that `condition` holds at that moment. The bits of `umask` are cleared from the mode, unless the
-    /// directory has a default ACL. In place of a regular file, it keeps that one's owner, group, mode and
-    /// ACL. The files in `supersedes` are unlinked in the same step.
+    /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename,
+    /// provided that `condition` holds at that moment. The bits of `umask` are cleared from the
+    /// mode, unless the directory has a default ACL. In place of a regular file, it keeps that
+    /// one's owner, group, mode and ACL. The files in `supersedes` are unlinked in the same step.
     ///
     /// # Errors
     /// After `NotFound`, if the directory no longer exists, the file keeps its content and can be
-    /// published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if the name belongs to a
-    /// write-once file, `InvalidArgument` if this file has a name or was committed before, and those
-    /// of [`ClusterFile::commit`].
+    /// published again. `PreconditionFailed`, `IsDirectory`, `NotPermitted` if the name belongs to
+    /// a write-once file, `InvalidArgument` if this file has a name or was committed before, and
+    /// those of [`ClusterFile::commit`].
     pub async fn publish(
         &self,
         parent: InodeId,

@@ -1,9 +1,9 @@
-//! The data path of mirrors, backups and restores: reads the snapshot stream with its data, and writes
-//! it to a cluster.
+//! The data path of mirrors, backups and restores: reads the snapshot stream with its data, and
+//! writes it to a cluster.
 //!
 //! The metadata leaders exchange only records. For each page, [`read`] fetches the data from a
-//! [`StreamSource`] and packs it into new chunks. [`send`] stores these on the target's storage nodes,
-//! several pages at a time, and applies the pages in order.
+//! [`StreamSource`] and packs it into new chunks. [`send`] stores these on the target's storage
+//! nodes, several pages at a time, and applies the pages in order.
 //!
 //! It exists only with the Cargo feature `snapshot-stream`, and is not part of the SDK.
 
@@ -49,8 +49,8 @@ pub const PAGE_RECORDS_MAX: u32 = 4096;
 const SMALL_PAGES_MAX: u64 = 256;
 /// The number of pages whose data is being read.
 const PAGES_READ_MAX: usize = 2;
-/// The number of pages whose data is being stored. With the one that waits and the one that is being
-/// applied, this bounds the data that an interrupted transfer repeats.
+/// The number of pages whose data is being stored. With the one that waits and the one that is
+/// being applied, this bounds the data that an interrupted transfer repeats.
 const PAGES_STORED_MAX: usize = 3;
 /// The number of extents that are read at a time for a digest.
 const DIGEST_EXTENTS: usize = 2;
@@ -81,15 +81,16 @@ pub trait StreamSource {
         records_max: u32,
     ) -> impl Stream<Item = Result<v1::StreamPage, Self::Error>>;
 
-    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page. They are `None` if
-    /// the source has lost them.
+    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page. They are
+    /// `None` if the source has lost them.
     fn read_data(
         &self,
         chunks: Vec<v1::ChunkRef>,
         slices: &[v1::ChunkSlice],
     ) -> impl Future<Output = Result<Vec<Option<Bytes>>, Self::Error>>;
 
-    /// Whether [`Self::read_data`] has reported data as lost only because its storage nodes are dead.
+    /// Whether [`Self::read_data`] has reported data as lost only because its storage nodes are
+    /// dead.
     fn has_met_outage(&self) -> bool {
         false
     }
@@ -115,8 +116,9 @@ impl<'a> SnapshotReader<'a> {
         }
     }
 
-    /// Whether `error` shows that the cluster lacks `range`. A read that fails although the leader still
-    /// hears from a replica is an outage of this client, and must not make a backup skip the file.
+    /// Whether `error` shows that the cluster lacks `range`. A read that fails although the leader
+    /// still hears from a replica is an outage of this client, and must not make a backup skip the
+    /// file.
     fn is_lost(&self, range: &ChunkRange, error: &Error) -> bool {
         let is_gone = |id| {
             self.client
@@ -344,7 +346,8 @@ pub struct StreamPlan {
     pub rate_limit: Option<NonZeroU64>,
     /// Whether data that the source has lost is sent as such. Otherwise it fails the transfer.
     pub skips_lost_data: bool,
-    /// Whether the exemptions from expiry are sent. A target of an earlier release would refuse them.
+    /// Whether the exemptions from expiry are sent. A target of an earlier release would refuse
+    /// them.
     pub sends_exemptions: bool,
 }
 
@@ -385,8 +388,8 @@ pub async fn begin(target: &Client, plan: &StreamPlan) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sends the stream from `cursor` to its end. `on_page` receives what each page has added. Cancel safe:
-/// the target knows where to continue.
+/// Sends the stream from `cursor` to its end. `on_page` receives what each page has added. Cancel
+/// safe: the target knows where to continue.
 ///
 /// # Errors
 /// Data cannot be read or stored, or the target rejects a page.
@@ -416,8 +419,8 @@ pub async fn send<S: StreamSource>(
     }
 }
 
-/// Writes `data` at `offset` of the file that has the relative `path` in the base. It must precede the first
-/// page of the stream, which may change those bytes.
+/// Writes `data` at `offset` of the file that has the relative `path` in the base. It must precede
+/// the first page of the stream, which may change those bytes.
 ///
 /// # Errors
 /// The data cannot be stored, or the target rejects it.
@@ -519,7 +522,8 @@ impl<'a> StreamSender<'a> {
                     return Ok(StreamProgress::Partial);
                 }
                 count += 1;
-                // Not only for the page that has met the outage: later ones may clone its lost ranges.
+                // Not only for the page that has met the outage: later ones may clone its lost
+                // ranges.
                 page.allows_unlisted_files &= !source.has_met_outage();
                 if !self.plan.sends_exemptions {
                     page.page.exemptions = None;
@@ -595,8 +599,8 @@ impl<'a> StreamSender<'a> {
     }
 }
 
-/// Hashes the bytes of a file in a snapshot, and the positions of its holes. The result does not depend
-/// on how the data is divided into chunks.
+/// Hashes the bytes of a file in a snapshot, and the positions of its holes. The result does not
+/// depend on how the data is divided into chunks.
 ///
 /// # Errors
 /// The file cannot be read.

@@ -80,8 +80,8 @@ pub struct PathLookup {
     pub attrs: Vec<Attr>,
     /// The requested extended attributes of the last name, if all names exist.
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The seconds after their last change at which files expire in the subvolume of the last inode; `None` if
-    /// they stay.
+    /// The seconds after their last change at which files expire in the subvolume of the last
+    /// inode; `None` if they stay.
     pub expire_after_s: Option<u32>,
 }
 
@@ -91,8 +91,8 @@ pub enum ListDepth {
     /// Everything but directories, at any depth.
     #[default]
     Files,
-    /// Also the directories, whose paths end with `/`. The directory in which the prefix ends is not
-    /// listed, and the listing fails unless the credential may read it.
+    /// Also the directories, whose paths end with `/`. The directory in which the prefix ends is
+    /// not listed, and the listing fails unless the credential may read it.
     Tree,
     /// Like `Tree`, without the entries of the listed directories.
     Directory,
@@ -284,7 +284,8 @@ pub struct ListedFile {
     pub path: Vec<u8>,
     /// Attributes of the file.
     pub attr: Attr,
-    /// The value of [`ListQuery::xattr`], unless the file lacks it or the credential may not read it.
+    /// The value of [`ListQuery::xattr`], unless the file lacks it or the credential may not read
+    /// it.
     pub xattr: Option<Vec<u8>>,
 }
 

@@ -1,6 +1,7 @@
 //! The keys and values of the tables, their encodings, and reads that need only one kind of record.
 //!
-//! Records are plain data. They refer to each other by id, and know nothing of the rest of the state.
+//! Records are plain data. They refer to each other by id, and know nothing of the rest of the
+//! state.
 
 pub(crate) mod change_index;
 pub(crate) mod chunk;

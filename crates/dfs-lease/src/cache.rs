@@ -1,8 +1,8 @@
 //! The client's side of the lease protocol: the cache of inodes and dentries. The crate
 //! documentation defines the terms.
 //!
-//! **Validity.** Every item is stored with the lease that covers it. It may be used while that lease
-//! has not been recalled and the term has not ended.
+//! **Validity.** Every item is stored with the lease that covers it. It may be used while that
+//! lease has not been recalled and the term has not ended.
 //!
 //! **Responses in flight.** A recall can overtake the response that grants the lease. Storing that
 //! response would cache stale data that is never recalled again. Every request therefore takes a
@@ -573,8 +573,8 @@ impl<L> CacheTable<L> {
                 .contains_key(&Target::Name(DentryName::new(dir, name)))
     }
 
-    /// Stores attributes that a request at `stamp` has returned under the lease `key`. Returns whether
-    /// the table now has them or newer ones.
+    /// Stores attributes that a request at `stamp` has returned under the lease `key`. Returns
+    /// whether the table now has them or newer ones.
     pub fn insert_attr(
         &mut self,
         attr: Attr,
@@ -611,7 +611,8 @@ impl<L> CacheTable<L> {
         })
     }
 
-    /// Stores the attributes of a directory whose permissions a request at `stamp` has leased until `end`.
+    /// Stores the attributes of a directory whose permissions a request at `stamp` has leased until
+    /// `end`.
     pub fn insert_permissions(&mut self, attr: Attr, end: Duration, stamp: CacheStamp) {
         if stamp < self.floor || self.changing.contains_key(&Target::Inode(attr.ino)) {
             return;
@@ -642,8 +643,8 @@ impl<L> CacheTable<L> {
         });
     }
 
-    /// Adds an extended attribute, or its absence, that was requested while the inode had the attributes
-    /// `attr`, if it still has them.
+    /// Adds an extended attribute, or its absence, that was requested while the inode had the
+    /// attributes `attr`, if it still has them.
     pub fn insert_xattr(&mut self, attr: &Attr, name: &[u8], value: Option<&[u8]>) {
         self.update_version(attr, |version| {
             if version.xattrs.len() < XATTRS_MAX {
@@ -840,8 +841,8 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Ends [`Self::begin_change`]. The caller then replaces or invalidates everything that the change
-    /// may have affected, before any other call.
+    /// Ends [`Self::begin_change`]. The caller then replaces or invalidates everything that the
+    /// change may have affected, before any other call.
     pub fn end_change(&mut self, targets: &[Target]) {
         for target in targets {
             decrement(&mut self.changing, target);
@@ -966,7 +967,8 @@ impl<L> CacheTable<L> {
             .is_some_and(|lease| lease.value.mode == ExclusiveMode::WriteBehind)
     }
 
-    /// Returns the claim with which the client may reserve a name in a contended directory without a request.
+    /// Returns the claim with which the client may reserve a name in a contended directory without
+    /// a request.
     pub fn exclusive_name(
         &mut self,
         dir: InodeId,
@@ -977,7 +979,8 @@ impl<L> CacheTable<L> {
         self.directory(dir, now)?.value.exclusive_name(name, floor)
     }
 
-    /// Stores the exclusive lease on a name that has just been inserted as absent, with the same `stamp`.
+    /// Stores the exclusive lease on a name that has just been inserted as absent, with the same
+    /// `stamp`.
     pub fn insert_exclusive_name(
         &mut self,
         (dir, name): (InodeId, &[u8]),

@@ -102,7 +102,8 @@ impl KernelLoans {
         true
     }
 
-    /// Lends the attributes of a file under the lease on `dir`. Returns false if there are too many loans.
+    /// Lends the attributes of a file under the lease on `dir`. Returns false if there are too many
+    /// loans.
     pub fn lend_covered(&mut self, dir: InodeId, ino: InodeId, now: Duration) -> bool {
         let covered = &mut self.current(now).covered;
         let has_room = covered.len() < LOANS_PER_TERM_MAX;

@@ -1,9 +1,9 @@
-//! Explores every interleaving of a leader, a mount that writes behind in one directory, and another
-//! client that reads or changes that directory.
+//! Explores every interleaving of a leader, a mount that writes behind in one directory, and
+//! another client that reads or changes that directory.
 //!
-//! Messages can be delayed for any time, the mount can freeze between any two steps, and the leader can
-//! be replaced. No access may overtake a logged change while the term under which it was logged lasts,
-//! and nothing may be logged under a claim that has ended.
+//! Messages can be delayed for any time, the mount can freeze between any two steps, and the leader
+//! can be replaced. No access may overtake a logged change while the term under which it was logged
+//! lasts, and nothing may be logged under a claim that has ended.
 
 use std::time::Duration;
 

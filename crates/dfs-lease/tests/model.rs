@@ -1,9 +1,10 @@
-//! Explores every interleaving of a small system that runs the real state machines: a leader, a mount
-//! with its kernel, another client, and one name, inode or set of permissions that both may change.
+//! Explores every interleaving of a small system that runs the real state machines: a leader, a
+//! mount with its kernel, another client, and one name, inode or set of permissions that both may
+//! change.
 //!
-//! Messages can be delayed for any time, the mount can freeze between any two steps, and the leader can
-//! be replaced. The property is stronger than linearizability: whatever the mount or its kernel would
-//! use without a request is the current value.
+//! Messages can be delayed for any time, the mount can freeze between any two steps, and the leader
+//! can be replaced. The property is stronger than linearizability: whatever the mount or its kernel
+//! would use without a request is the current value.
 
 use std::{collections::BTreeMap, time::Duration};
 

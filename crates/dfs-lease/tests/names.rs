@@ -1,9 +1,10 @@
-//! Explores every interleaving of a leader, a mount that reserves a lock file under an exclusive lease on
-//! its name, and another client that takes and removes the same lock file.
+//! Explores every interleaving of a leader, a mount that reserves a lock file under an exclusive
+//! lease on its name, and another client that takes and removes the same lock file.
 //!
-//! Messages can be delayed for any time, and the mount can freeze between any two steps. If both have
-//! taken the lock, the commit of the mount must fail, although the name is free again by then. The leader
-//! can be replaced twice after the mount has reserved the name. The mount has no other exclusive leases.
+//! Messages can be delayed for any time, and the mount can freeze between any two steps. If both
+//! have taken the lock, the commit of the mount must fail, although the name is free again by then.
+//! The leader can be replaced twice after the mount has reserved the name. The mount has no other
+//! exclusive leases.
 
 use std::{collections::BTreeMap, time::Duration};
 

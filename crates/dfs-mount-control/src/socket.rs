@@ -18,8 +18,8 @@ use crate::protocol::{
     UpgradeResponse,
 };
 
-/// Timeout of a request. The mount itself waits up to one second for the cluster. If its process has
-/// died, a new one usually takes over within milliseconds.
+/// Timeout of a request. The mount itself waits up to one second for the cluster. If its process
+/// has died, a new one usually takes over within milliseconds.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of each of the two steps of an upgrade: committing dirty data, and the takeover.
 pub const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,8 +89,8 @@ pub struct ControlSocket {
 }
 
 impl ControlSocket {
-    /// Locates the socket of the mount with the minor device number `device`, in `run_dir` or else in
-    /// the default run directories of all users.
+    /// Locates the socket of the mount with the minor device number `device`, in `run_dir` or else
+    /// in the default run directories of all users.
     #[must_use]
     pub fn new(run_dir: Option<&Path>, device: u32) -> Self {
         let dirs = run_dir.map_or_else(protocol::run_dirs, |dir| vec![dir.to_owned()]);
@@ -228,7 +228,8 @@ impl ControlConnection {
     /// Waits for the next message. Cancel safe.
     ///
     /// # Errors
-    /// [`ControlError::Exited`] if the mount has closed the connection, even in the middle of a line.
+    /// [`ControlError::Exited`] if the mount has closed the connection, even in the middle of a
+    /// line.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ControlError> {
         let line = self.lines.next_line().await;
         let line = line.map_err(|error| self.error(error))?;

@@ -5,8 +5,8 @@ use std::{fs::File, ops::Range, os::fd::AsRawFd as _};
 /// The number of `cachestat`, which is the same on all architectures.
 const SYS_CACHESTAT: libc::c_long = 451;
 
-/// Returns whether all of `range` of `file` is in the page cache. Unlike a read, this never starts any
-/// I/O. Returns `false` on kernels before Linux 6.5.
+/// Returns whether all of `range` of `file` is in the page cache. Unlike a read, this never starts
+/// any I/O. Returns `false` on kernels before Linux 6.5.
 #[must_use]
 pub fn contains(file: &File, range: Range<u64>) -> bool {
     let request: [u64; 2] = [range.start, range.end.saturating_sub(range.start)];
@@ -24,8 +24,8 @@ pub fn contains(file: &File, range: Range<u64>) -> bool {
     status == 0 && counters[0].saturating_mul(page_bytes as u64) >= request[1]
 }
 
-/// Fills `buffer` from `offset` of `file` if that range is in the page cache, and returns whether it
-/// did. Otherwise the kernel may start to read the range in the background.
+/// Fills `buffer` from `offset` of `file` if that range is in the page cache, and returns whether
+/// it did. Otherwise the kernel may start to read the range in the background.
 ///
 /// Errors, the end of the file, and file systems without `RWF_NOWAIT` also return `false`. The
 /// caller then repeats the read on a thread that may block, which reports them.

@@ -30,7 +30,8 @@ pub const TOKEN_PREFIX: &str = "dfs1-";
 /// Length of the checksum that detects a token that was copied incompletely.
 const CHECKSUM_BYTES: usize = 4;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Duration of a failed [`probe`]. The leader runs one during `CheckJoin`, so it is below `RPC_TIMEOUT`.
+/// Duration of a failed [`probe`]. The leader runs one during `CheckJoin`, so it is below
+/// `RPC_TIMEOUT`.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(100),
@@ -113,8 +114,9 @@ impl JoinToken {
         Ok(self.enroll(None, name, timeout).await?.credentials)
     }
 
-    /// Like [`JoinToken::join`], but keeps the key of `existing` unless it is revoked, or the cluster
-    /// knows it with another name, role or scope. Processes that use it then keep their sessions.
+    /// Like [`JoinToken::join`], but keeps the key of `existing` unless it is revoked, or the
+    /// cluster knows it with another name, role or scope. Processes that use it then keep their
+    /// sessions.
     ///
     /// # Errors
     /// Same as [`JoinToken::join`].
@@ -162,8 +164,9 @@ impl JoinToken {
     /// Asks the leader whether this machine fits into the cluster. Sets the secret of `request`.
     ///
     /// # Errors
-    /// Those of [`JoinToken::join`], or `AlreadyExists` if the name or the address belongs to another
-    /// node. A metadata node of release 0.3.0 responds with `Unauthenticated` to a valid token too.
+    /// Those of [`JoinToken::join`], or `AlreadyExists` if the name or the address belongs to
+    /// another node. A metadata node of release 0.3.0 responds with `Unauthenticated` to a valid
+    /// token too.
     pub async fn check(
         &self,
         request: v1::CheckJoinRequest,
@@ -218,8 +221,8 @@ pub struct Enrollment {
     pub raft_id: Option<NonZeroU64>,
 }
 
-/// Connects to `address`, and checks that the listener there begins by sending `greeting`, which may
-/// be empty. Sends nothing. Completes within [`PROBE_TIMEOUT`].
+/// Connects to `address`, and checks that the listener there begins by sending `greeting`, which
+/// may be empty. Sends nothing. Completes within [`PROBE_TIMEOUT`].
 ///
 /// # Errors
 /// The connection failed, or leads to another listener.

@@ -10,8 +10,8 @@
 //! | `Overloaded`, `NotEnoughNodes`, `NoSpaceYet` | the same one        | `overload_backoff`    |
 //! | untrusted certificate, at a minority only    | the next known one  | `failover_backoff`    |
 //!
-//! Any other error is final. That includes `ClusterTooSmall`, which lasts until an administrator acts.
-//! Requests must be idempotent, because an attempt that fails may still have been applied.
+//! Any other error is final. That includes `ClusterTooSmall`, which lasts until an administrator
+//! acts. Requests must be idempotent, because an attempt that fails may still have been applied.
 //!
 //! The client spawns no tasks and uses only tokio's clock and `rand::rng`, so it is deterministic
 //! in the simulation.
@@ -282,8 +282,8 @@ impl LeaderClient {
         self.call(deadline, attempt).boxed()
     }
 
-    /// Like [`Self::send`], for a streaming method or a request that differs between attempts. `rpc`
-    /// is invoked once per attempt.
+    /// Like [`Self::send`], for a streaming method or a request that differs between attempts.
+    /// `rpc` is invoked once per attempt.
     ///
     /// # Errors
     /// Same as [`Self::send`].
@@ -298,8 +298,8 @@ impl LeaderClient {
         self.call_long_poll(deadline, Duration::ZERO, rpc).await
     }
 
-    /// Like [`Self::call`], for a request that the server may hold for `wait`. Silence for that long
-    /// neither times out nor triggers probes, so only keepalive pings detect a frozen server,
+    /// Like [`Self::call`], for a request that the server may hold for `wait`. Silence for that
+    /// long neither times out nor triggers probes, so only keepalive pings detect a frozen server,
     /// unless [`Self::probe_during_long_polls`] was called.
     ///
     /// # Errors
@@ -449,9 +449,9 @@ impl LeaderClient {
 
     /// Returns `address` if that node is the leader.
     ///
-    /// The probe renews a session that does not exist, which only a leader with a quorum can tell. It
-    /// must not read an inode: a new leader holds such reads back until the clients that write behind
-    /// have sent it their logs, and those clients would be waiting for their own probes.
+    /// The probe renews a session that does not exist, which only a leader with a quorum can tell.
+    /// It must not read an inode: a new leader holds such reads back until the clients that write
+    /// behind have sent it their logs, and those clients would be waiting for their own probes.
     async fn probe(&self, address: Arc<str>) -> Option<Arc<str>> {
         let channel = self.channels.get(&address).ok()?;
         let request = Request::new(RenewSessionRequest::default().encode_to_vec().into());

@@ -1,8 +1,9 @@
 //! Limits the log lines that a peer or a program can cause, without hiding any of their sources.
 //!
 //! A caller that retries in a loop can fail a hundred thousand requests a second. Logging them all
-//! would fill the disk, and the journal would drop all further messages of the process. One limit for
-//! all lines would let that caller hide the failures of others, so each source has a limit of its own.
+//! would fill the disk, and the journal would drop all further messages of the process. One limit
+//! for all lines would let that caller hide the failures of others, so each source has a limit of
+//! its own.
 
 use std::{borrow::Borrow, hash::Hash, num::NonZeroUsize, time::Duration};
 

@@ -79,9 +79,9 @@ impl MemoryBudget {
         Self::with_waiters(bytes, Arc::default())
     }
 
-    /// Creates a budget of `bytes` that limits one user of this budget. That user acquires from both,
-    /// and joins the permits with [`MemoryPermit::with_share`]. A request that waits for the share also
-    /// makes this budget [contended](Self::is_contended).
+    /// Creates a budget of `bytes` that limits one user of this budget. That user acquires from
+    /// both, and joins the permits with [`MemoryPermit::with_share`]. A request that waits for the
+    /// share also makes this budget [contended](Self::is_contended).
     #[must_use]
     pub fn share(&self, bytes: u64) -> Self {
         Self::with_waiters(bytes, self.shared.waiters.clone())
@@ -259,8 +259,8 @@ struct Charge {
 }
 
 impl MemoryPermit {
-    /// Makes `share`, a permit for the same bytes from a [share](MemoryBudget::share), shrink and end
-    /// with this permit. The result must not be [merged](Self::merge).
+    /// Makes `share`, a permit for the same bytes from a [share](MemoryBudget::share), shrink and
+    /// end with this permit. The result must not be [merged](Self::merge).
     #[must_use]
     pub fn with_share(self, share: Self) -> Self {
         self.0.lock().share = Some(share);

@@ -1,13 +1,15 @@
 //! Many small unary calls on one gRPC stream.
 //!
-//! For a lookup or a small mutation, opening an HTTP/2 stream, its headers and its trailers cost the
-//! leader as much as the work itself. A channel therefore keeps one stream of `Multiplex` open, and
-//! sends the RPCs with the property [`Multiplexed`](dfs_proto::rpc_table::RpcProperty::Multiplexed) as
-//! messages on it. They are handled concurrently, in no particular order, and pass the same checks as
-//! unary calls. Messages that are ready at the same time share one write.
+//! For a lookup or a small mutation, opening an HTTP/2 stream, its headers and its trailers cost
+//! the leader as much as the work itself. A channel therefore keeps one stream of `Multiplex` open,
+//! and sends the RPCs with the property
+//! [`Multiplexed`](dfs_proto::rpc_table::RpcProperty::Multiplexed) as messages on it. They are
+//! handled concurrently, in no particular order, and pass the same checks as unary calls. Messages
+//! that are ready at the same time share one write.
 //!
-//! A server offers the stream with [`OFFER_HEADER`] in its unary responses. Until the stream is open,
-//! and whenever it is full or has ended, calls are unary. Releases without it thus need no special case.
+//! A server offers the stream with [`OFFER_HEADER`] in its unary responses. Until the stream is
+//! open, and whenever it is full or has ended, calls are unary. Releases without it thus need no
+//! special case.
 
 mod client;
 mod server;
@@ -26,6 +28,6 @@ pub const OFFER_HEADER: &str = "dfs-multiplex";
 /// Larger requests are unary, so that they do not delay the small ones behind them.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
-/// A server stops reading a stream that has this many calls in progress. A client stays below half of it:
-/// the calls may all be waiting for a recall, which only a further call can acknowledge.
+/// A server stops reading a stream that has this many calls in progress. A client stays below half
+/// of it: the calls may all be waiting for a recall, which only a further call can acknowledge.
 const CALLS_MAX: usize = 256;

@@ -70,9 +70,9 @@ pub async fn refresh(
     Ok(())
 }
 
-/// Calls [`refresh`] at once and then periodically, until the future is dropped. It also watches the
-/// credentials file for the result of `dfsctl join`. A client adopts that only once the leader rejects
-/// it, because its session and its uncommitted chunks belong to the current credential.
+/// Calls [`refresh`] at once and then periodically, until the future is dropped. It also watches
+/// the credentials file for the result of `dfsctl join`. A client adopts that only once the leader
+/// rejects it, because its session and its uncommitted chunks belong to the current credential.
 pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Infallible {
     run(credentials, leader, None).await
 }
@@ -128,7 +128,8 @@ async fn run(
     }
 }
 
-/// Waits until the bundle or the addresses may be outdated, or the certificate may be due for renewal.
+/// Waits until the bundle or the addresses may be outdated, or the certificate may be due for
+/// renewal.
 async fn wait_until_due(
     credentials: &Credentials,
     announcements: &mut watch::Receiver<LeaderAnnouncement>,

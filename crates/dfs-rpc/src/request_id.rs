@@ -103,7 +103,8 @@ pub fn propagate<F: Future>(future: F) -> Instrumented<RequestScope<F>> {
         .in_current_span()
 }
 
-/// Returns the span in which a server handles a request that it has just received for the RPC `path`.
+/// Returns the span in which a server handles a request that it has just received for the RPC
+/// `path`.
 pub(crate) fn rpc_span(path: &str, id: RequestId) -> Span {
     let method = path.strip_prefix("/dfs.v1.").unwrap_or(path);
     // No parent: the span of whichever request opened the connection is unrelated.

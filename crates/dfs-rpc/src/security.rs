@@ -2,8 +2,8 @@
 //!
 //! Every process has [`Credentials`]: a private key, certificates that name its
 //! [`Credential`](dfs_types::credential::Credential), and the cluster's trust bundle (authorities,
-//! revocations and capability keys). [`crate::join`] obtains them, and [`crate::refresh`] keeps them
-//! current.
+//! revocations and capability keys). [`crate::join`] obtains them, and [`crate::refresh`] keeps
+//! them current.
 //!
 //! Peers are identified by role and not by host name, because addresses change and every
 //! certificate of the cluster's authority belongs to the cluster.

@@ -1,8 +1,9 @@
 //! The server side of gRPC, for services that route requests to their handlers themselves.
 //!
 //! A server that tonic generates instantiates the framing, the codec and several futures once for
-//! each method, which takes minutes to compile for a hundred methods. Here, requests leave tonic and
-//! responses enter it as bytes, so the only code per method is [`Call::unary`]: decode, handle, encode.
+//! each method, which takes minutes to compile for a hundred methods. Here, requests leave tonic
+//! and responses enter it as bytes, so the only code per method is [`Call::unary`]: decode, handle,
+//! encode.
 
 use std::{
     convert::Infallible,
@@ -38,8 +39,8 @@ pub type ReplyFuture<'a> = BoxFuture<'a, Result<Reply, RpcError>>;
 
 /// The RPCs that a server implements.
 pub trait RpcService: Send + Sync + 'static {
-    /// Serves a request that has passed the RPC table, usually with [`serve`]. Returns `None` if the
-    /// server does not implement `method`.
+    /// Serves a request that has passed the RPC table, usually with [`serve`]. Returns `None` if
+    /// the server does not implement `method`.
     fn route(
         self: Arc<Self>,
         method: &'static RpcMethod,
@@ -88,8 +89,9 @@ where
     Box::pin(async move { grpc.server_streaming(handle, request).await })
 }
 
-/// Like [`serve`], for an RPC whose request is a stream. If the RPC has a single response, the stream
-/// that `handle` returns must have one message. There are few such RPCs, so no types are erased.
+/// Like [`serve`], for an RPC whose request is a stream. If the RPC has a single response, the
+/// stream that `handle` returns must have one message. There are few such RPCs, so no types are
+/// erased.
 pub fn serve_request_stream<S: RpcService, Q, R, T, F>(
     service: Arc<S>,
     method: &RpcMethod,
@@ -151,8 +153,8 @@ impl Call {
         let encode = |response: Result<R, RpcError>| {
             Ok(Reply::Unary(Some(response?.encode_to_vec().into())))
         };
-        // The future of a handler has up to several kilobytes. If the box exists first, the compiler
-        // builds the future there, instead of copying it from the stack.
+        // The future of a handler has up to several kilobytes. If the box exists first, the
+        // compiler builds the future there, instead of copying it from the stack.
         let reply = Box::write(Box::new_uninit(), handler(request).map(encode));
         Ok(Box::into_pin(reply))
     }

@@ -455,8 +455,8 @@ fn accept_connections(
 }
 
 /// Returns the connections of a listener without TLS, for an HTTP server. Each is closed after
-/// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the oldest
-/// one of the address that has the most.
+/// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the
+/// oldest one of the address that has the most.
 pub fn incoming_plain(
     listener: impl Into<Box<dyn Listener>>,
     connections_max: usize,

@@ -76,8 +76,8 @@ pub struct Config {
     /// Let web pages from these origins use the gateway (CORS): SCHEME://HOST:PORT, or * for all
     #[arg(long, value_name = "ORIGIN,...", value_delimiter = ',')]
     pub cors_origin: Vec<String>,
-    /// Time without a new part after which a multipart upload is removed; below 1h, also the time for
-    /// which an empty directory stays
+    /// Time without a new part after which a multipart upload is removed; below 1h, also the time
+    /// for which an empty directory stays
     #[arg(long, default_value = "7d", value_name = "TIME")]
     pub upload_expiry: HumanDuration,
     /// Memory for write buffers and read-ahead, shared by all requests (at least 16M)

@@ -1,8 +1,8 @@
 //! POSIX access control lists, as described in acl(5).
 //!
 //! An ACL is stored as an extended attribute in the encoding of Linux
-//! (`include/uapi/linux/posix_acl_xattr.h`): a 32-bit version, then a 16-bit tag, 16 permission bits
-//! and a 32-bit id for each entry, all little-endian.
+//! (`include/uapi/linux/posix_acl_xattr.h`): a 32-bit version, then a 16-bit tag, 16 permission
+//! bits and a 32-bit id for each entry, all little-endian.
 //!
 //! The owner, mask and other entries of an access ACL are the permission bits of the inode's mode.
 //! The mode is authoritative: readers of a stored access ACL apply [`PosixAcl::with_mode`], so a

@@ -174,8 +174,8 @@ macro_rules! define_dispatch {
     };
 }
 
-// `Join` and `CheckJoin` have no caller to authenticate, so `handle` calls their handlers itself. The
-// test `every_rpc_has_a_handler_and_a_size_limit` fails if any other row is missing.
+// `Join` and `CheckJoin` have no caller to authenticate, so `handle` calls their handlers itself.
+// The test `every_rpc_has_a_handler_and_a_size_limit` fails if any other row is missing.
 define_dispatch! {
     streaming BackupRequest => admin::backup::handle_backup;
     unary FinishBackupRequest => admin::backup::handle_finish_backup;

@@ -308,8 +308,8 @@ mod tests {
 
     const TRANSFER: Duration = Duration::from_millis(30);
 
-    /// Keeps two large jobs of each of `classes` queued on a hard disk, and returns the percentage of
-    /// the time that each class gets.
+    /// Keeps two large jobs of each of `classes` queued on a hard disk, and returns the percentage
+    /// of the time that each class gets.
     fn shares_of(classes: &[IoClass]) -> [u32; 4] {
         let start = Instant::now();
         let mut now = start;

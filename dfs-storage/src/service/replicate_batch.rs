@@ -130,7 +130,8 @@ impl BatchReplicator {
         peer
     }
 
-    /// Closes the unused connections, and forgets the nodes that have no connection or request left.
+    /// Closes the unused connections, and forgets the nodes that have no connection or request
+    /// left.
     pub(crate) fn close_unused(&self) {
         self.peers.lock().retain(|_, peer| {
             peer.connections.close_unused();

@@ -12,13 +12,13 @@
 //!
 //! The processes outlive dfsctl and are not supervised, so the recorded state is only a hint. The
 //! actual state comes from `/proc` (`process`), the kernel's mount table (`mounts`) and the cluster
-//! itself (`probe`). `spec` is the recorded state, `cluster` owns the directory and stops processes,
-//! and `launch` starts them.
+//! itself (`probe`). `spec` is the recorded state, `cluster` owns the directory and stops
+//! processes, and `launch` starts them.
 //!
 //! JSON: `up`, `status` and `down` print `{dir, running, replication, meta_addrs, leader, mount:
-//! {path, mounted, responding} or null, console_url or null, s3_url or null, processes: [{name, state, pid,
-//! address, resident_bytes, log}]}`, where `state` is `running`, `paused` or `dead`. `start`,
-//! `stop`, `kill`, `pause` and `resume` print one element of `processes`.
+//! {path, mounted, responding} or null, console_url or null, s3_url or null, processes: [{name,
+//! state, pid, address, resident_bytes,
+//! log}]}`, where `state` is `running`, `paused` or `dead`. `start`, `stop`, `kill`, `pause` and `resume` print one element of `processes`.
 
 mod cluster;
 mod credentials;

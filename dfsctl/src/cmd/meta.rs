@@ -116,7 +116,8 @@ pub enum MetaCommand {
         "dfsctl meta restore --from meta.bak --data-dir /var/lib/dfs --name meta-1 --advertise m1:4001",
     ])]
     Restore {
-        /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise HOST:PORT
+        /// Options of `dfs-meta restore`: --from FILE --data-dir DIR --name NAME --advertise
+        /// HOST:PORT
         #[arg(
             value_name = "OPTION",
             trailing_var_arg = true,

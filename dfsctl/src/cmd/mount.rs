@@ -64,8 +64,8 @@ pub enum MountCommand {
     Status(StatusArgs),
     /// Print each operation of a mount with its process, path and duration
     ///
-    /// Ends with a summary by operation. Requests that the kernel serves from its caches do not reach
-    /// the mount and are not shown.
+    /// Ends with a summary by operation. Requests that the kernel serves from its caches do not
+    /// reach the mount and are not shown.
     #[command(after_help = examples![
         "dfsctl mount trace /mnt/dfs",
         "dfsctl mount trace /mnt/dfs --op flush,fsync --min-duration 10ms",

@@ -11,8 +11,9 @@
 //! A further storage node of the machine has `storage-CLASS` in place of `storage`.
 //!
 //! A server's credentials are written last. It cannot start without them, so an interrupted command
-//! can be repeated. With systemd, the commands check the machine before they write these files, and then
-//! wait until the server serves. If it never becomes a member, they take its configuration back.
+//! can be repeated. With systemd, the commands check the machine before they write these files, and
+//! then wait until the server serves. If it never becomes a member, they take its configuration
+//! back.
 //!
 //! JSON: `init` prints `{name, address, config, credentials, started, authority, tokens: {meta,
 //! storage, client}}`, where `credentials` is the administrator's file. `join` prints `{credential,
@@ -78,7 +79,8 @@ pub struct InitArgs {
     /// The first metadata node.
     #[command(flatten)]
     pub node: NodeArgs,
-    /// Replicas of each chunk, of which a write needs a majority; 1 for a single machine [default: 3]
+    /// Replicas of each chunk, of which a write needs a majority; 1 for a single machine [default:
+    /// 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub replicas: Option<u32>,
     /// The operator's own certificate authority.

@@ -40,10 +40,11 @@ pub struct ClusterOptions {
     pub meta_flags: Vec<(&'static str, &'static str)>,
     /// Flags of `dfs-storage` with their values. They replace the defaults of this crate.
     pub storage_flags: Vec<(&'static str, &'static str)>,
-    /// Classes that are assigned to the storage nodes in turn. Without any, each node detects its own.
+    /// Classes that are assigned to the storage nodes in turn. Without any, each node detects its
+    /// own.
     pub storage_classes: Vec<&'static str>,
-    /// Maps the listen address and the credentials of a node to the address that it advertises, such
-    /// as that of a proxy.
+    /// Maps the listen address and the credentials of a node to the address that it advertises,
+    /// such as that of a proxy.
     pub advertise: fn(&str, &Credentials) -> String,
 }
 
@@ -60,7 +61,8 @@ impl Default for ClusterOptions {
     }
 }
 
-/// A running cluster. Dropping it stops the nodes and removes their data. Nodes are numbered from 0.
+/// A running cluster. Dropping it stops the nodes and removes their data. Nodes are numbered from
+/// 0.
 pub struct LocalCluster {
     options: ClusterOptions,
     host: Ipv4Addr,
@@ -83,8 +85,8 @@ impl LocalCluster {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         // The usual limit of 1,024 is too low for the clusters of one test per core.
         dfs_os::rlimit::raise_open_file_limit().expect("the limit on open files can be raised");
-        // All tests of an executable run in one process, and none may get the address of another. The
-        // 23 free bits of 127.128.0.0/9 hold the number of the cluster and the end of the pid.
+        // All tests of an executable run in one process, and none may get the address of another.
+        // The 23 free bits of 127.128.0.0/9 hold the number of the cluster and the end of the pid.
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         assert!(number < 511, "too many clusters in one process");
         let host = 0x7f80_0000 | (number << 14) | (std::process::id() % (1 << 14));
@@ -102,7 +104,8 @@ impl LocalCluster {
             cluster.start_meta(index).await;
         }
         wait_until("a leader is elected", || cluster.leader().is_some()).await;
-        // A node that is still joining does not vote, so the cluster would not survive a failure yet.
+        // A node that is still joining does not vote, so the cluster would not survive a failure
+        // yet.
         let has_joined = |index| cluster.raft(index).status().role != "joining";
         wait_until("all have joined", || {
             (0..cluster.options.metas).all(has_joined)

@@ -2,8 +2,8 @@
 //!
 //! A test executable imports it with `#[macro_use] extern crate dfs_test_macros`, which hides the
 //! built-in attribute in all modules. An import per module would be dangerous: without the standard
-//! harness the compiler silently drops a function with the built-in attribute, so a forgotten import
-//! would remove tests.
+//! harness the compiler silently drops a function with the built-in attribute, so a forgotten
+//! import would remove tests.
 
 use proc_macro::TokenStream;
 use quote::quote;

@@ -2,7 +2,8 @@
 //! the faults are injected.
 //!
 //! Every step is idempotent and is repeated until it succeeds, also after a crash of the
-//! administrator's process. The run requires that the last step succeeds once the faults have ended.
+//! administrator's process. The run requires that the last step succeeds once the faults have
+//! ended.
 
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -45,9 +45,10 @@ use crate::{
 /// creates and deletes several segments.
 const LOG_FILE_SIZE: ByteSize = ByteSize(8 << 10);
 
-/// The certificate lifetime of seeds with [`has_short_certificates`]. A certificate is renewed while
-/// two thirds of it remain, which must exceed the longest outage plus 480 s: the issuer's clock may
-/// be 120 s behind, and a verifier's estimate of the leader's clock 360 s ahead after a jump.
+/// The certificate lifetime of seeds with [`has_short_certificates`]. A certificate is renewed
+/// while two thirds of it remain, which must exceed the longest outage plus 480 s: the issuer's
+/// clock may be 120 s behind, and a verifier's estimate of the leader's clock 360 s ahead after a
+/// jump.
 const SHORT_LIFETIME: Duration = Duration::from_secs(900);
 
 /// Time without a renewal after which a session expires.
@@ -340,7 +341,8 @@ impl SimCluster {
         issued.expect("the name is valid")
     }
 
-    /// Passes the credentials of a process through a file, which drops their estimate of cluster time.
+    /// Passes the credentials of a process through a file, which drops their estimate of cluster
+    /// time.
     pub(crate) fn copy_credentials(&self, index: usize) -> Credentials {
         let _bypass = RealIoGuard::new();
         let process = &self.processes[index];
@@ -569,8 +571,8 @@ pub(crate) fn has_default_elections(seed: u64) -> bool {
     !seed.is_multiple_of(2)
 }
 
-/// The `--cache-size` of a seed's metadata nodes. The smaller one is below the configurable minimum,
-/// so that even a short run has many checkpoints and cache misses.
+/// The `--cache-size` of a seed's metadata nodes. The smaller one is below the configurable
+/// minimum, so that even a short run has many checkpoints and cache misses.
 fn cache_size(seed: u64) -> ByteSize {
     ByteSize(if seed % 11 < 5 { 256 << 10 } else { 1 << 20 })
 }
@@ -584,8 +586,8 @@ fn marking_time(seed: u64) -> Option<MarkingTime> {
     }
 }
 
-/// Whether a seed with random faults and no rotation has a mirror. A mirror would make the workload's
-/// directory a subvolume before its time.
+/// Whether a seed with random faults and no rotation has a mirror. A mirror would make the
+/// workload's directory a subvolume before its time.
 pub(crate) fn is_mirror_seed(seed: u64) -> bool {
     marking_time(seed) == Some(MarkingTime::BeforeFaults) && seed % 29 < 12
 }
@@ -777,8 +779,8 @@ async fn meta_process(
     let mut config = dfs_meta::config::Config::load(args).unwrap_or_else(|error| panic!("{error}"));
     config.log_file_size = LOG_FILE_SIZE;
     config.cache_size = cache_size(seed);
-    // With the default limits, the leader would keep its log for every node that is down, and only a
-    // wiped node would need a snapshot.
+    // With the default limits, the leader would keep its log for every node that is down, and only
+    // a wiped node would need a snapshot.
     if seed % 41 < 21 {
         config.log_retention.silence_max = Duration::from_secs(1);
     } else {

@@ -1,8 +1,8 @@
 //! A storage node that lies to the leader. It runs the real code, but its heartbeats are changed.
 //!
 //! The node claims replicas that it lacks, denies replicas that it has, confirms verifications
-//! without reading anything, compacts slices in the wrong order, computes parity from data in the wrong
-//! order, and invents timeline positions.
+//! without reading anything, compacts slices in the wrong order, computes parity from data in the
+//! wrong order, and invents timeline positions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use dfs_test_model::rng::Rng;
 use dfs_types::units::ByteSize;
 
-/// The names of a node's data directories, if it may have several. The disks of a machine lose power
-/// together, so all are on the same simulated disk.
+/// The names of a node's data directories, if it may have several. The disks of a machine lose
+/// power together, so all are on the same simulated disk.
 const DISK_NAMES: [&str; 3] = ["a", "b", "c"];
 /// The possible numbers of disks of an uneven node. Each disk adds to the CPU time of a run.
 const DISK_COUNTS: [usize; 5] = [1, 1, 2, 2, 3];
-/// The possible capacities of an uneven node. The smallest can take a replica of everything that a run
-/// writes, because a stripe may need every node, and repair must be able to finish.
+/// The possible capacities of an uneven node. The smallest can take a replica of everything that a
+/// run writes, because a stripe may need every node, and repair must be able to finish.
 const NODE_CAPACITIES_MIB: [u64; 4] = [48, 64, 96, 192];
 /// The number of the node that is small in [`StorageHardware::WithSmallNode`].
 const SMALL_NODE: u32 = 1;
-/// The possible capacities of each disk of the small node. The old files take about 85, 70 and 55 % of
-/// its first disk.
+/// The possible capacities of each disk of the small node. The old files take about 85, 70 and 55 %
+/// of its first disk.
 const SMALL_DISK_CAPACITIES: [&str; 3] = ["2304K", "2816K", "3584K"];
 /// A `--memory` below the configurable minimum. It has room for about one of the workload's larger
 /// uploads, so that clients find the node busy and queue the next ones.
@@ -31,8 +31,9 @@ pub(crate) enum StorageHardware {
     BeforeGrowth,
     /// The seed selects the capacity and the number of disks of each node.
     Uneven,
-    /// As [`Self::Uneven`], but one node is so small that the old files mostly fill its first disk, and
-    /// that the workload can fill the rest. The other nodes must suffice for every chunk and stripe.
+    /// As [`Self::Uneven`], but one node is so small that the old files mostly fill its first disk,
+    /// and that the workload can fill the rest. The other nodes must suffice for every chunk and
+    /// stripe.
     WithSmallNode,
 }
 

@@ -127,7 +127,8 @@ impl Mount {
 
     /// Creates a file with `O_EXCL`, and returns its inode and handle.
     pub(crate) async fn create(&self, dir: InodeId, name: &[u8]) -> Result<(InodeId, u64), Error> {
-        // What the kernel requests first. The mount cannot inspect a simulated caller to learn its intent.
+        // What the kernel requests first. The mount cannot inspect a simulated caller to learn its
+        // intent.
         let cache = self.client.metadata_cache();
         if cache.is_contended(dir) {
             self.fs.getattr(dir).await?;
@@ -160,8 +161,8 @@ impl Mount {
 
     /// Closes a handle, which commits what was written through it.
     ///
-    /// Most oracles know only whole files. So if a write has found no space, a file that the handle has
-    /// created or emptied is given up instead, as a careful program would remove its fragment.
+    /// Most oracles know only whole files. So if a write has found no space, a file that the handle
+    /// has created or emptied is given up instead, as a careful program would remove its fragment.
     pub(crate) async fn close(&self, handle: u64) -> Result<(), Error> {
         if self.refused_handles.lock().remove(&handle) {
             self.fs.release_orphan_handle(handle).await;

@@ -131,8 +131,9 @@ impl Net {
         }
     }
 
-    /// Returns the time that `bytes` occupy a throttled link on their way to one end of a connection.
-    /// As with TCP, the busy connections share the link, so a small request overtakes an upload.
+    /// Returns the time that `bytes` occupy a throttled link on their way to one end of a
+    /// connection. As with TCP, the busy connections share the link, so a small request overtakes
+    /// an upload.
     fn transmission_time(&self, link: u64, to: usize, bytes: usize) -> Ns {
         let Some(ends) = self.links.get(&link) else {
             return 0;

@@ -203,8 +203,8 @@ const STARTUP_TIMEOUT: Ns = 30 * SECOND;
 const CHAOS_TIME: Ns = 15 * SECOND;
 /// Longest time from the last fault until the cluster has recovered.
 const RECOVERY_TIMEOUT: Ns = 150 * SECOND;
-/// Longest time from the last fault until all files have expired and all chunks are on their class. Moves
-/// get only a share of the streams of repair.
+/// Longest time from the last fault until all files have expired and all chunks are on their class.
+/// Moves get only a share of the streams of repair.
 const LIFECYCLE_TIMEOUT: Ns = 300 * SECOND;
 /// Longest duration of the final reads.
 const AUDIT_TIMEOUT: Ns = 90 * SECOND;
@@ -625,7 +625,8 @@ impl Run {
         }
         let storages = self.cluster.with_role(Role::Storage);
         if self.cluster.hardware == StorageHardware::BeforeGrowth {
-            // The last node and all disks but the first of each node are added to a cluster with data.
+            // The last node and all disks but the first of each node are added to a cluster with
+            // data.
             let old_nodes = &storages[..storages.len() - 1];
             self.start_storage_nodes(world, old_nodes)?;
             let credentials = self.cluster.first_client_credentials();
@@ -654,7 +655,8 @@ impl Run {
         self.start_storage_nodes(world, &storages)
     }
 
-    /// Starts storage nodes, and waits until the leader knows as many. The error describes a violation.
+    /// Starts storage nodes, and waits until the leader knows as many. The error describes a
+    /// violation.
     fn start_storage_nodes(&mut self, world: &World, storages: &[usize]) -> Result<(), String> {
         for &at in storages {
             self.cluster.start(world, at);
@@ -826,8 +828,8 @@ impl Run {
         for at in self.cluster.with_role(Role::Client) {
             world.kill(self.cluster.processes[at].node, false);
         }
-        // Nothing else reads the old files, so they may still have corrupt members. Such a stripe does
-        // not tolerate the absence of a further node.
+        // Nothing else reads the old files, so they may still have corrupt members. Such a stripe
+        // does not tolerate the absence of a further node.
         if self.cluster.hardware.has_grown() {
             let read = workload::growth::read_old_files(self.cluster.first_client_credentials());
             if let Err(error) = self.on_client(world, AUDIT_TIMEOUT, read) {

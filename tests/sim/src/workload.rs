@@ -298,7 +298,8 @@ impl WorkloadState {
         // No fault, renewal or rotation may make a server reject a valid credential.
         let is_denied = matches!(error, Error::Cluster(error)
             if matches!(error.code(), ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
-        // The workload crosses no subvolume boundary, and its writers under the quota handle EDQUOT.
+        // The workload crosses no subvolume boundary, and its writers under the quota handle
+        // EDQUOT.
         if is_denied || matches!(error.errno(), libc::EDQUOT | libc::EXDEV) {
             self.record_violation(format!("{operation} is denied at {}: {error}", now()));
         }
@@ -962,7 +963,8 @@ impl WorkloadClient {
     }
 
     /// Changes a file, and adds each change to `edits`. No time passes after the first change, so
-    /// that no background commit separates them. Returns the cells that the caller is to turn into a hole.
+    /// that no background commit separates them. Returns the cells that the caller is to turn into
+    /// a hole.
     async fn edit_ranges(
         &mut self,
         handle: u64,

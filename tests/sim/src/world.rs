@@ -564,8 +564,8 @@ impl World {
 /// `Send`.
 struct MainTask(Pin<Box<dyn Future<Output = ()>>>);
 
-// SAFETY: the task belongs to a current-thread runtime, which the world creates, runs and drops on its
-// own thread.
+// SAFETY: the task belongs to a current-thread runtime, which the world creates, runs and drops on
+// its own thread.
 unsafe impl Send for MainTask {}
 
 impl Future for MainTask {

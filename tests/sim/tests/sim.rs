@@ -17,7 +17,8 @@ fn text(output: &Output) -> String {
 #[test]
 #[ignore = "slow"]
 fn same_seed_produces_same_trace() {
-    // This seed has both administrators, renews certificates, and has uneven nodes with scarce memory.
+    // This seed has both administrators, renews certificates, and has uneven nodes with scarce
+    // memory.
     assert_repeatable("3");
     let with_mirror = assert_repeatable("4");
     assert!(!with_mirror.contains(" 0 mirror checks"), "{with_mirror}");
@@ -138,8 +139,8 @@ fn hostile_tenant_does_not_hurt_an_honest_one() {
 mod mutants {
     use super::{sim, text};
 
-    /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when this
-    /// test was written. The rarest defect shows in two of a hundred seeds.
+    /// Runs seeds until the injected defect is detected. `first` is a seed that detected it when
+    /// this test was written. The rarest defect shows in two of a hundred seeds.
     fn assert_detected(defect: &str, first: u32) {
         assert_detected_by(defect, first, "");
     }

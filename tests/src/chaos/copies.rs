@@ -1,11 +1,11 @@
 //! A mirror and a backup schedule that run beside the mounts, while their data is damaged too.
 //!
-//! A worker writes the files 0, 1, 2, ... with known content, and removes most of them again. The highest
-//! number in a copy therefore determines its whole content. After the faults:
+//! A worker writes the files 0, 1, 2, ... with known content, and removes most of them again. The
+//! highest number in a copy therefore determines its whole content. After the faults:
 //!
 //! - Every snapshot of the target is exact.
-//! - Every backup restores exactly, or health reports the damage, `backup verify` names the backup, and
-//!   whatever is restored is right.
+//! - Every backup restores exactly, or health reports the damage, `backup verify` names the backup,
+//!   and whatever is restored is right.
 //! - The newest snapshot and the newest backup are complete and current.
 //!
 //! Neither history may ever be shorter than its retention demands.
@@ -145,8 +145,8 @@ pub(super) struct CopySites {
 }
 
 impl CopySites {
-    /// Creates [`ROOT`] in `source`, takes the first copies and starts the schedules. Moves the calling
-    /// thread to the hub of the network of `source`.
+    /// Creates [`ROOT`] in `source`, takes the first copies and starts the schedules. Moves the
+    /// calling thread to the hub of the network of `source`.
     pub(super) fn start(source: &Cluster) -> Result<Self> {
         // The worker must reach both clusters.
         source.network()?.enter_hub()?;
@@ -243,8 +243,8 @@ impl CopySites {
         Ok(())
     }
 
-    /// Checks all copies against `original`, which must no longer change, and ends the schedules. Returns the
-    /// numbers of exact and of damaged backups.
+    /// Checks all copies against `original`, which must no longer change, and ends the schedules.
+    /// Returns the numbers of exact and of damaged backups.
     pub(super) fn finish(mut self, source: &Cluster, original: &Path) -> Result<[u64; 2]> {
         for listing in ["backup status --json", "mirror list --json"] {
             // The run that ends next may have begun before the last fault.

@@ -84,8 +84,8 @@ fn damage_files(
     Ok(count)
 }
 
-/// Flips one bit in each of several replicas, and sometimes in the index of the segments. Returns the
-/// number of replicas.
+/// Flips one bit in each of several replicas, and sometimes in the index of the segments. Returns
+/// the number of replicas.
 pub(super) fn flip_chunks(data: &Path, salt: u64) -> Result<usize> {
     let mut rng = Rng::new(salt, 1);
     let mut count = 0;

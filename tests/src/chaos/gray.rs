@@ -1,8 +1,8 @@
 //! Gray faults, which kill no process and close no connection, and the errors that they excuse.
 //!
 //! Gray faults occur one at a time, so the cluster always has a quorum and enough storage nodes.
-//! Therefore a fault excuses errors only on the mount that it hits. The exception is a full cluster,
-//! where the calls that ask for space may fail on every mount.
+//! Therefore a fault excuses errors only on the mount that it hits. The exception is a full
+//! cluster, where the calls that ask for space may fail on every mount.
 
 use std::{fmt, io, ops::Range, time::Duration};
 

@@ -1,12 +1,13 @@
 //! Makes the storage nodes uneven, as those of a cluster that has grown.
 //!
-//! The seed selects the capacity and the number of disks of each node. The nodes start with one disk
-//! each, which gets old files, and receive their other disks before the first round. The old files stay
-//! for all rounds and never change.
+//! The seed selects the capacity and the number of disks of each node. The nodes start with one
+//! disk each, which gets old files, and receive their other disks before the first round. The old
+//! files stay for all rounds and never change.
 //!
-//! Except under gray faults, which fill the whole cluster, there is also a small node. The old files
-//! mostly fill its first disk, and the workload can fill the rest. The other four nodes suffice for
-//! every chunk, stripe and storage class, so neither writes nor repair depend on its free space.
+//! Except under gray faults, which fill the whole cluster, there is also a small node. The old
+//! files mostly fill its first disk, and the workload can fill the rest. The other four nodes
+//! suffice for every chunk, stripe and storage class, so neither writes nor repair depend on its
+//! free space.
 
 use std::{
     fs,
@@ -25,8 +26,8 @@ pub(super) const ROOT: &str = "old";
 const REPLICATED: &str = "replicated";
 /// Number of old files, which have about 50 MiB in total.
 const OLD_FILES: usize = 48;
-/// The possible capacities of a node. The smallest can take a replica of everything that a round writes,
-/// because a stripe may need every node, and repair must be able to finish.
+/// The possible capacities of a node. The smallest can take a replica of everything that a round
+/// writes, because a stripe may need every node, and repair must be able to finish.
 const NODE_CAPACITIES_MIB: [u64; 4] = [2048, 3072, 4096, 8192];
 /// The same under gray faults, small enough to be filled within seconds.
 const GRAY_NODE_CAPACITIES_MIB: [u64; 3] = [256, 320, 384];
@@ -36,8 +37,8 @@ const DISKS_MAX: u64 = 3;
 pub(super) const LARGE_NODES: usize = 4;
 /// The possible utilizations of the small node's first disk before the first round, in percent.
 const SMALL_NODE_PERCENTAGES: [u64; 3] = [70, 80, 90];
-/// The capacity of the small node while the old files are written. It is that of the largest disk, so
-/// that placement gives the node a replica of most of them.
+/// The capacity of the small node while the old files are written. It is that of the largest disk,
+/// so that placement gives the node a replica of most of them.
 const SMALL_NODE_INITIAL_MIB: u64 = 8192;
 
 /// The hardware of a storage node.

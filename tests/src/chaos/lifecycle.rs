@@ -1,12 +1,12 @@
-//! The lifecycle workload. The worker writes files of known content into three subvolumes in turn. In
-//! two of them, cold chunks go to the class `hdd`, as replicas or as stripes. In the third, files expire.
-//! Half of the files in the first two are cloned from the other one, so that the cluster copies them in
-//! the background, and are then overwritten in part.
+//! The lifecycle workload. The worker writes files of known content into three subvolumes in turn.
+//! In two of them, cold chunks go to the class `hdd`, as replicas or as stripes. In the third,
+//! files expire. Half of the files in the first two are cloned from the other one, so that the
+//! cluster copies them in the background, and are then overwritten in part.
 //!
 //! - A file outside [`SCRATCH`] never disappears, and neither does one that has just been changed.
 //! - A file that is open does not expire, as long as the session of its mount lasts.
-//! - After the faults, files have expired, and every acknowledged file is in place or can be restored
-//!   from the trash, with the right content.
+//! - After the faults, files have expired, and every acknowledged file is in place or can be
+//!   restored from the trash, with the right content.
 
 use std::{
     collections::BTreeSet,
@@ -24,9 +24,10 @@ use serde_json::Value;
 use super::worker::Worker;
 use crate::{Cluster, bins, files, program, wait};
 
-/// The classes of the storage nodes. A policy may name only a class with a node for each replica, so
-/// new chunks are placed on any nodes, and leave the `ssd` nodes when they are cold. The last node is the
-/// small one, if there is one. It is not `hdd`, so that cold chunks never wait for its space.
+/// The classes of the storage nodes. A policy may name only a class with a node for each replica,
+/// so new chunks are placed on any nodes, and leave the `ssd` nodes when they are cold. The last
+/// node is the small one, if there is one. It is not `hdd`, so that cold chunks never wait for its
+/// space.
 pub(super) const CLASSES: [&str; 5] = ["ssd", "hdd", "hdd", "hdd", "ssd"];
 pub(super) const MOVED: &str = "moved";
 const ENCODED: &str = "encoded";
@@ -40,7 +41,8 @@ const COLD_FILE_BYTES: usize = 300_000;
 const SCRATCH_FILE_BYTES: usize = 20_000;
 /// Number of bytes that are overwritten at the start of a clone.
 const OVERWRITTEN_BYTES: usize = 1000;
-/// Number of files after which the worker stops writing, so that a long round does not fill the cluster.
+/// Number of files after which the worker stops writing, so that a long round does not fill the
+/// cluster.
 const FILES_MAX: usize = 150;
 const EXPIRE_AFTER: Duration = Duration::from_secs(6);
 /// Time after a change in which a file must not expire. The rest of [`EXPIRE_AFTER`] allows for
@@ -65,8 +67,8 @@ pub(super) fn prepare(cluster: &Cluster, mount: &Path) -> Result<()> {
         cluster.dfsctl_ok(&["mkdir", &format!("/{root}")])?;
         let line = format!("policy set /{root} {settings} --yes");
         let args: Vec<&str> = line.split(' ').collect();
-        // The policy is refused until the leader has recorded the classes of the nodes, and while the
-        // garbage of the previous round fills them.
+        // The policy is refused until the leader has recorded the classes of the nodes, and while
+        // the garbage of the previous round fills them.
         let mut outcome = Ok(String::new());
         let waited = wait::until("the policy is accepted", || {
             outcome = cluster.dfsctl_ok(&args);
@@ -81,7 +83,8 @@ pub(super) fn prepare(cluster: &Cluster, mount: &Path) -> Result<()> {
     })
 }
 
-/// Returns whether all replicas of [`WITNESS`] are on `hdd`, and stores its explanation in `detail`.
+/// Returns whether all replicas of [`WITNESS`] are on `hdd`, and stores its explanation in
+/// `detail`.
 pub(super) fn has_witness_moved(cluster: &Cluster, detail: &mut String) -> bool {
     *detail = explain_witness(cluster).unwrap_or_else(|error| format!("{error:#}"));
     names_class(detail, "hdd") && !names_class(detail, "ssd")
@@ -162,7 +165,8 @@ impl KnownFile {
 struct OpenFile {
     file: KnownFile,
     _handle: File,
-    /// The sessions of the mount just before the open. That of a killed predecessor may be among them.
+    /// The sessions of the mount just before the open. That of a killed predecessor may be among
+    /// them.
     sessions: BTreeSet<String>,
 }
 
@@ -236,8 +240,8 @@ impl LifecycleWorkload {
         Ok(written)
     }
 
-    /// Creates `file` as a clone of a file in `source_root`. The clone gets its first bytes only at about
-    /// the time of its background copy, so a copy that undoes a write leaves wrong content.
+    /// Creates `file` as a clone of a file in `source_root`. The clone gets its first bytes only at
+    /// about the time of its background copy, so a copy that undoes a write leaves wrong content.
     fn write_as_clone(&mut self, file: KnownFile, source_root: &str) -> Result<io::Result<()>> {
         let step = "clone across policies";
         let mut content = file.content();
@@ -311,8 +315,9 @@ impl LifecycleWorkload {
         Ok(())
     }
 
-    /// Reports a violation if the open file has expired although its session still exists. A mount that
-    /// is killed, frozen or cut off can lose its session, and then no longer protects its open files.
+    /// Reports a violation if the open file has expired although its session still exists. A mount
+    /// that is killed, frozen or cut off can lose its session, and then no longer protects its open
+    /// files.
     fn check_open_file(&mut self) -> Result<()> {
         let Some(file) = self.open.as_ref().map(|open| open.file) else {
             return Ok(());
@@ -389,7 +394,8 @@ impl LifecycleWorkload {
         Ok(())
     }
 
-    /// Repeats `attempt` until it returns `true`, and reports a violation if it has not by `deadline`.
+    /// Repeats `attempt` until it returns `true`, and reports a violation if it has not by
+    /// `deadline`.
     fn require(
         &mut self,
         description: &str,
@@ -406,7 +412,8 @@ impl LifecycleWorkload {
         Ok(())
     }
 
-    /// Returns the ids of the sessions of the worker's own mount; `None` if the cluster does not respond.
+    /// Returns the ids of the sessions of the worker's own mount; `None` if the cluster does not
+    /// respond.
     fn sessions(&mut self) -> Result<Option<BTreeSet<String>>> {
         let Some(listed) = self.dfsctl("list sessions", &["clients", "--json"])? else {
             return Ok(None);

@@ -188,7 +188,8 @@ impl Nemesis {
                 );
                 self.tick()?;
             }
-            // Delay the rest of the script too, so that no fault is cut short and no gray faults overlap.
+            // Delay the rest of the script too, so that no fault is cut short and no gray faults
+            // overlap.
             if script.is_some() || self.mode == FaultMode::Gray {
                 start_time += due.elapsed();
             }

@@ -259,7 +259,8 @@ pub(super) fn plan_gray(seed: u64, shape: &ClusterShape, length: Duration) -> Ve
             _ => GrayFault::FullCluster,
         };
         let duration = Duration::from_millis(match fault {
-            // This counts from the first refused write. Near the limit, each write can wait for seconds.
+            // This counts from the first refused write. Near the limit, each write can wait for
+            // seconds.
             GrayFault::FullCluster => rng.range(15_000, 30_000),
             _ => rng.range(4000, 16_000),
         });

@@ -1,13 +1,13 @@
 //! The shared directory workload, which runs under [gray faults](super::gray).
 //!
-//! One worker on each mount writes batches of files. Each batch gets a new directory, because a mount
-//! with write-behind logs changes only in a directory that no other client has used recently. The
-//! other workers then visit that directory, possibly while the log is still pending: they list it,
-//! add a file, and move it to another parent. A further worker fills the cluster on request.
+//! One worker on each mount writes batches of files. Each batch gets a new directory, because a
+//! mount with write-behind logs changes only in a directory that no other client has used recently.
+//! The other workers then visit that directory, possibly while the log is still pending: they list
+//! it, add a file, and move it to another parent. A further worker fills the cluster on request.
 //!
 //! Every file has a name of its own, so each one that was closed without an error must exist at the
-//! end, even though it was never synced. Every failed call goes to the journal, where it is compared
-//! with the faults after the round.
+//! end, even though it was never synced. Every failed call goes to the journal, where it is
+//! compared with the faults after the round.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,8 @@ const PARENTS: [&str; 2] = ["left", "right"];
 const BALLAST: &str = "ballast";
 /// Size of the smallest of these files, in bytes.
 const BALLAST_BYTES_MIN: usize = 128 << 10;
-/// Bytes after which a worker writes only tiny files, so that a long round does not fill the cluster.
+/// Bytes after which a worker writes only tiny files, so that a long round does not fill the
+/// cluster.
 const WRITE_BUDGET: usize = 16 << 20;
 /// Longest time until health shows dropped changes. It allows for one more fault in between.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
@@ -90,7 +91,8 @@ enum DropCause {
 
 struct SharedDirWorkload {
     worker: Worker,
-    /// The last number used in the name of a file or a batch. No other worker uses the same numbers.
+    /// The last number used in the name of a file or a batch. No other worker uses the same
+    /// numbers.
     last_id: u64,
     written_bytes: usize,
 }

@@ -1,10 +1,11 @@
 //! The snapshot workload. The worker writes a *generation* of files with known content, takes a
 //! snapshot with `dfsctl`, and then overwrites one live file and removes another. It verifies the
-//! snapshots on both mounts until it deletes them. Every other generation is moved in from a subvolume with
-//! another policy, so that its background copy races with the snapshot and with those changes.
+//! snapshots on both mounts until it deletes them. Every other generation is moved in from a
+//! subvolume with another policy, so that its background copy races with the snapshot and with
+//! those changes.
 //!
-//! Every generation has its own directory and snapshot name, so an operation with an unknown outcome
-//! cannot affect a later one.
+//! Every generation has its own directory and snapshot name, so an operation with an unknown
+//! outcome cannot affect a later one.
 
 use std::{
     fs::{self, OpenOptions},
@@ -175,7 +176,8 @@ impl SnapshotWorkload {
         Ok(true)
     }
 
-    /// Deletes all snapshots, including unacknowledged ones. Returns `false` if a command has failed.
+    /// Deletes all snapshots, including unacknowledged ones. Returns `false` if a command has
+    /// failed.
     fn delete_all(&mut self) -> Result<bool> {
         let Some(listed) = self.snapshot_command("list", &["--json"])? else {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! Tests of a real cluster through a real mount, with one module per topic, grouped by subject. Each test starts its
-//! own cluster, on which it may run several cases.
+//! Tests of a real cluster through a real mount, with one module per topic, grouped by subject.
+//! Each test starts its own cluster, on which it may run several cases.
 //!
 //! `docs/semantics.md` refers to these tests for each of its statements; tests/documents.rs
 //! verifies this.

@@ -1,6 +1,6 @@
-//! What dfs is for, from end to end: files are copied in, servers die, the cluster repairs itself, and
-//! the files come back unchanged. One test uses a mount. The other uses only `dfsctl`, and so needs
-//! neither root nor FUSE.
+//! What dfs is for, from end to end: files are copied in, servers die, the cluster repairs itself,
+//! and the files come back unchanged. One test uses a mount. The other uses only `dfsctl`, and so
+//! needs neither root nor FUSE.
 
 use std::{
     fs,

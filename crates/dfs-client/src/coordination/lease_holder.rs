@@ -181,7 +181,8 @@ impl LeaseHolder {
         let keep_alive = async {
             loop {
                 sleep(KEEPALIVE_INTERVAL).await;
-                // The recalls in the response stay unacknowledged, so the next poll gets them again.
+                // The recalls in the response stay unacknowledged, so the next poll gets them
+                // again.
                 let request = || self.request(session.id(), Some(holder), false, Duration::ZERO);
                 let retry = Retry::Until(Instant::now() + POLL_TIMEOUT);
                 if let Err(error) = meta

@@ -70,7 +70,8 @@ pub(super) enum DirtyChunk {
 /// A chunk of the changes.
 struct MappedChunk {
     data: DirtyChunk,
-    /// The number of its bytes that are part of the file. It is 0 only while the chunk is uploading.
+    /// The number of its bytes that are part of the file. It is 0 only while the chunk is
+    /// uploading.
     live_bytes: u64,
 }
 
@@ -190,7 +191,8 @@ impl Changes {
         self.base == BaseContent::Replaced
     }
 
-    /// Returns the cluster space that the buffer and the chunks in flight are going to take, in bytes.
+    /// Returns the cluster space that the buffer and the chunks in flight are going to take, in
+    /// bytes.
     pub(super) fn unstored_bytes(&self) -> u64 {
         let buffer = self.buffer.as_ref();
         let chunks = self.uploads_in_flight as u64 + u64::from(buffer.is_some());
@@ -277,8 +279,8 @@ impl Changes {
         };
     }
 
-    /// Like [`Self::truncate`], for a file that has no content below. If another client gives it some
-    /// before the commit, that was written after the truncation, and is kept.
+    /// Like [`Self::truncate`], for a file that has no content below. If another client gives it
+    /// some before the commit, that was written after the truncation, and is kept.
     pub(super) fn truncate_own(&mut self, size: u64) {
         self.clear(size..u64::MAX);
         self.appended_bytes = 0;
@@ -347,8 +349,8 @@ impl Changes {
         }
     }
 
-    /// Removes and returns the stored chunks of which no byte is part of the file any more. The caller
-    /// must have them deleted.
+    /// Removes and returns the stored chunks of which no byte is part of the file any more. The
+    /// caller must have them deleted.
     pub(super) fn take_unused_chunks(&mut self) -> Vec<ChunkRef> {
         std::mem::take(&mut self.unused_chunks)
     }
@@ -483,10 +485,10 @@ impl Changes {
         move |index| indexes.partition_point(|earlier| *earlier < index)
     }
 
-    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of chunks, or
-    /// to `None` where it is not at hand.
-    /// Removes and returns the chunks of this layer, which get the indexes from `first_index` on.
-    /// Clones are not at hand. Afterwards the changes can no longer be read or committed.
+    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of
+    /// chunks, or to `None` where it is not at hand. Removes and returns the chunks of this layer,
+    /// which get the indexes from `first_index` on. Clones are not at hand. Afterwards the changes
+    /// can no longer be read or committed.
     pub(super) fn take_data(
         &mut self,
         base_size: u64,

@@ -100,9 +100,9 @@ impl CommitBatch {
         files: Vec<ClusterFile>,
         index_by_serial: &BTreeMap<u64, usize>,
     ) -> Self {
-        // The log takes the commit lock of a file to send it, so waiting for the log under these locks
-        // would deadlock. A file may enter the log after the wait and before its lock is taken. The
-        // locks are then released, and the wait is repeated.
+        // The log takes the commit lock of a file to send it, so waiting for the log under these
+        // locks would deadlock. A file may enter the log after the wait and before its lock is
+        // taken. The locks are then released, and the wait is repeated.
         loop {
             let log = context.meta().log();
             log.wait_for(log.end()).await;
@@ -203,8 +203,8 @@ impl CommitBatch {
         responses
     }
 
-    /// Applies the `response` to one commit to its file, after repeating the commit if its session has
-    /// expired or a storage node has been removed.
+    /// Applies the `response` to one commit to its file, after repeating the commit if its session
+    /// has expired or a storage node has been removed.
     async fn finish(
         &self,
         prepared: &PreparedCommit,

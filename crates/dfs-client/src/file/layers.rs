@@ -333,7 +333,8 @@ impl<F: Clone> FileLayers<F> {
             .any(|transaction| transaction.changes.append_start(0).is_some())
     }
 
-    /// Returns whether the file is clean, and `layout` has its first byte in another chunk or nowhere.
+    /// Returns whether the file is clean, and `layout` has its first byte in another chunk or
+    /// nowhere.
     pub(super) fn is_rewritten_by(&self, layout: &Layout) -> bool {
         if self.is_dirty() || self.attr.size == 0 || layout.start > 0 {
             return false;
@@ -374,7 +375,8 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
-    /// Returns whether no upload and no commit is in flight, apart from those that wait for a grant.
+    /// Returns whether no upload and no commit is in flight, apart from those that wait for a
+    /// grant.
     pub(super) fn is_settled(&self) -> bool {
         self.lacks_grant() || (self.committing.is_none() && self.uploads_in_flight() == 0)
     }
@@ -402,7 +404,8 @@ impl<F: Clone> FileLayers<F> {
         bytes
     }
 
-    /// Returns the quota that has yet to be charged if `added_bytes` are put where the file has no data.
+    /// Returns the quota that has yet to be charged if `added_bytes` are put where the file has no
+    /// data.
     pub(super) fn missing_quota(&self, added_bytes: u64) -> u64 {
         let Some(dirty) = self.dirty.as_ref().filter(|_| added_bytes > 0) else {
             return added_bytes;
@@ -427,7 +430,8 @@ impl<F: Clone> FileLayers<F> {
     }
 
     /// Has the dirty chunks deleted that are no longer part of the file. Otherwise a file that is
-    /// overwritten again and again would take more and more space until its commit, which may never come.
+    /// overwritten again and again would take more and more space until its commit, which may never
+    /// come.
     pub(super) fn release_unused_chunks(&mut self) {
         let pending = self.pending_inode.as_ref();
         let neighbor = pending.map_or(self.attr.ino, |pending| pending.inode().parent);
@@ -436,16 +440,16 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
-    /// Records that a write was refused for lack of space. The file keeps its earlier writes. If those
-    /// are all of its content, and it does not count as closed, it is a fragment from now on.
+    /// Records that a write was refused for lack of space. The file keeps its earlier writes. If
+    /// those are all of its content, and it does not count as closed, it is a fragment from now on.
     pub(super) fn record_refused_write(&mut self, context: &Arc<FileContext>, error: &Error) {
         if !self.is_logged() && (self.is_new() || self.replaces_content()) {
             self.dirty(context).mark_as_fragment(error);
         }
     }
 
-    /// Returns the error of the commit in flight if that must not publish a fragment: one that would
-    /// replace data, that is an atomic put, or that nobody could complete later.
+    /// Returns the error of the commit in flight if that must not publish a fragment: one that
+    /// would replace data, that is an atomic put, or that nobody could complete later.
     fn fragment_error(&self) -> Option<Error> {
         let (transaction, _) = self.committing.as_ref()?;
         let refusal = transaction.refusal()?;
@@ -666,7 +670,8 @@ impl<F: Clone> FileLayers<F> {
 
     /// Returns the commit to send, once its chunks are uploaded.
     pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
-        // Only now, so that the data has been stored with its own grant and needs no room in the trash.
+        // Only now, so that the data has been stored with its own grant and needs no room in the
+        // trash.
         if let Some(error) = self.fragment_error() {
             self.fail(error);
         }
@@ -751,8 +756,9 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
-    /// Returns whether the content may change now. While the commit waits in the log, only a small write
-    /// may, and only if `reserve` accepts its `bytes`. Shells close a descriptor before they write.
+    /// Returns whether the content may change now. While the commit waits in the log, only a small
+    /// write may, and only if `reserve` accepts its `bytes`. Shells close a descriptor before they
+    /// write.
     pub(super) fn admit_change(
         &mut self,
         bytes: Option<u64>,

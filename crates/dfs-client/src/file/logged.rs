@@ -1,7 +1,8 @@
 //! The first commit of a file, as the write-behind log sends it.
 //!
-//! With the mount option `write_behind`, close(2) of a new and small file only appends the file to that
-//! log. The log later takes the changes as an ordinary commit does, and sends them in its own request.
+//! With the mount option `write_behind`, close(2) of a new and small file only appends the file to
+//! that log. The log later takes the changes as an ordinary commit does, and sends them in its own
+//! request.
 
 use std::sync::Arc;
 
@@ -22,8 +23,8 @@ use crate::{
     state::session::Session,
 };
 
-/// A logged file whose changes have been taken and uploaded, or have failed. Dropping it takes the file
-/// out of the log.
+/// A logged file whose changes have been taken and uploaded, or have failed. Dropping it takes the
+/// file out of the log.
 pub(crate) struct LoggedCommit {
     file: ClusterFile,
     /// The commit, with the uploads that pin its chunks.
@@ -87,7 +88,8 @@ impl LoggedCommit {
         }
     }
 
-    /// Replaces the chunks with copies in the current session, on nodes that the leader chooses now.
+    /// Replaces the chunks with copies in the current session, on nodes that the leader chooses
+    /// now.
     pub(crate) async fn store_again(&mut self) {
         let Ok((commit, uploads)) = &mut self.prepared else {
             return;
@@ -109,7 +111,8 @@ impl LoggedCommit {
         self.end(Ok(Committed { attr, parent: None }))
     }
 
-    /// Commits the file to the trash instead, as the entry `name` of the first of `dirs` that exists.
+    /// Commits the file to the trash instead, as the entry `name` of the first of `dirs` that
+    /// exists.
     pub(crate) async fn send_to_trash(
         mut self,
         dirs: [InodeId; 2],

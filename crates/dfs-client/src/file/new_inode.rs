@@ -54,7 +54,8 @@ impl PendingInode {
             && reservation.is_some_and(|reservation| reservation.session().is_lost())
     }
 
-    /// Returns the session for which the leader holds the name, unless there is none or it has expired.
+    /// Returns the session for which the leader holds the name, unless there is none or it has
+    /// expired.
     pub(super) fn reserving_session(&self) -> Option<&Arc<Session>> {
         let reservation = self.reservation.as_ref();
         let session = reservation
@@ -162,8 +163,8 @@ impl PendingInode {
             .collect()
     }
 
-    /// Sets an extended attribute. If that is the access ACL, returns the ACL, which the caller must
-    /// apply to the mode.
+    /// Sets an extended attribute. If that is the access ACL, returns the ACL, which the caller
+    /// must apply to the mode.
     pub(super) fn setxattr(
         &mut self,
         name: &[u8],

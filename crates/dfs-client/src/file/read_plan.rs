@@ -1,8 +1,8 @@
 //! Finds where the bytes of a file are, and fetches the parts of its layout that are not cached.
 //!
-//! A range is planned under one lock of the layers, so a plan never mixes two commits. If a part of the
-//! layout is missing, it is fetched without the lock, and the whole range is planned again. Readers
-//! take neither the commit lock nor the write lock.
+//! A range is planned under one lock of the layers, so a plan never mixes two commits. If a part of
+//! the layout is missing, it is fetched without the lock, and the whole range is planned again.
+//! Readers take neither the commit lock nor the write lock.
 
 use std::ops::Range;
 
@@ -115,8 +115,9 @@ pub(super) enum LayoutRequest {
 
 /// Fetches and installs a page of the layout, and returns the offset at which it ends.
 ///
-/// A page of another data version waits until the commit in flight is resolved. It may already include
-/// that commit, whose appended data would then appear twice: in the page and in the committing layer.
+/// A page of another data version waits until the commit in flight is resolved. It may already
+/// include that commit, whose appended data would then appear twice: in the page and in the
+/// committing layer.
 pub(super) async fn fetch_layout(
     state: &OpenFileState,
     request: LayoutRequest,

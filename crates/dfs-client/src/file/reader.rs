@@ -106,8 +106,8 @@ impl FileReader {
         }
     }
 
-    /// Returns whether a read whose capability was rejected may be retried. Waits first, unless this
-    /// is the read's first rejection.
+    /// Returns whether a read whose capability was rejected may be retried. Waits first, unless
+    /// this is the read's first rejection.
     async fn pause_after_rejection(&self, first_rejected_at: &mut Option<Instant>) -> bool {
         let Some(since) = *first_rejected_at else {
             *first_rejected_at = Some(Instant::now());

@@ -4,8 +4,8 @@
 //! are read back and stored again. The commit then gets a precondition, so that it neither
 //! overwrites what another client has committed meanwhile nor is applied twice.
 //!
-//! The chunks are also stored again if the removal of a storage node has left one of them with less than
-//! a write quorum. The session still protects that commit, so it needs no precondition.
+//! The chunks are also stored again if the removal of a storage node has left one of them with less
+//! than a write quorum. The session still protects that commit, so it needs no precondition.
 
 use std::sync::Arc;
 

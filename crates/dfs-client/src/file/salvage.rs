@@ -1,12 +1,12 @@
 //! Saves the uncommitted data of a failed file to the trash, because shells and many other programs
 //! ignore the error of close(2).
 //!
-//! The data becomes a new inode, so it conflicts with nothing and needs no lock. Every range keeps its
-//! offset, and the rest of the inode is a hole. The commits that write it are idempotent, and are
-//! repeated through outages, in later sessions, and until a full cluster has room for them.
+//! The data becomes a new inode, so it conflicts with nothing and needs no lock. Every range keeps
+//! its offset, and the rest of the inode is a hole. The commits that write it are idempotent, and
+//! are repeated through outages, in later sessions, and until a full cluster has room for them.
 //!
-//! Those holes look like data to whoever restores the entry. It is therefore created with a mark that
-//! says that it is incomplete, which is removed only once it has all of the file.
+//! Those holes look like data to whoever restores the entry. It is therefore created with a mark
+//! that says that it is incomplete, which is removed only once it has all of the file.
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ use crate::{
     data::write::{new_staging_inode, send_commit},
 };
 
-/// Maximum number of extents of one commit. A much larger one would be staged, which needs free quota.
+/// Maximum number of extents of one commit. A much larger one would be staged, which needs free
+/// quota.
 const COMMIT_EXTENTS_MAX: usize = 2048;
 
 /// A chunk of a dropped transaction.
@@ -51,13 +52,14 @@ pub(super) struct SalvagedWrites {
     /// The name of the file, if the cluster does not know it.
     pending_name: Option<DentryName>,
     chunks: Vec<SalvagedChunk>,
-    /// Whether `chunks` have all data of the file, because none of it is committed, cloned or refused.
+    /// Whether `chunks` have all data of the file, because none of it is committed, cloned or
+    /// refused.
     is_whole_file: bool,
 }
 
 impl SalvagedWrites {
-    /// Takes the data out of `transactions`, lowest first, which lie on `base_size` committed bytes.
-    /// Returns `None` if there is none.
+    /// Takes the data out of `transactions`, lowest first, which lie on `base_size` committed
+    /// bytes. Returns `None` if there is none.
     pub(super) fn take<'a, F: 'a>(
         transactions: impl Iterator<Item = &'a mut Transaction<F>>,
         mut base_size: u64,
@@ -172,7 +174,8 @@ impl SalvagedWrites {
         }
     }
 
-    /// Removes and returns the chunks for one commit, and the extents of the last one that do not fit.
+    /// Removes and returns the chunks for one commit, and the extents of the last one that do not
+    /// fit.
     fn next_part(&mut self) -> (Vec<SalvagedChunk>, Vec<Extent>) {
         let mut room = COMMIT_EXTENTS_MAX;
         let mut part = Vec::new();
@@ -221,9 +224,9 @@ impl SalvagedWrites {
         })
     }
 
-    /// Adds `part` to the trash entry `id`, which is created if necessary. Returns the number of bytes
-    /// whose chunks have been deleted. Afterwards `part` refers to the chunks of the entry, so that one
-    /// with further extents is not copied again.
+    /// Adds `part` to the trash entry `id`, which is created if necessary. Returns the number of
+    /// bytes whose chunks have been deleted. Afterwards `part` refers to the chunks of the entry,
+    /// so that one with further extents is not copied again.
     async fn commit(
         &self,
         id: InodeId,
@@ -268,8 +271,8 @@ impl SalvagedWrites {
                 .as_ref()
                 .is_err_and(|error| error.code() == ErrorCode::ChunkMissing)
             {
-                // A storage node has been removed. Without a cleanup, the groups count as unusable, so
-                // the next round copies their chunks.
+                // A storage node has been removed. Without a cleanup, the groups count as unusable,
+                // so the next round copies their chunks.
                 continue;
             }
             if !result.as_ref().is_err_and(Error::is_ambiguous) {
@@ -293,8 +296,8 @@ impl SalvagedWrites {
         }
     }
 
-    /// Returns a chunk with the data of `chunk` that the session of `copies` may commit, and the group
-    /// that pins it. Returns `None` if the data has been deleted.
+    /// Returns a chunk with the data of `chunk` that the session of `copies` may commit, and the
+    /// group that pins it. Returns `None` if the data has been deleted.
     async fn store<'a>(
         &self,
         chunk: &'a SalvagedChunk,

@@ -1,7 +1,7 @@
 //! The layers of an open file behind their lock, and waiting for them to change.
 //!
-//! Every job of a file works on this state: reads, writes, uploads and commits. Whoever makes a change
-//! that another task may be waiting for calls [`OpenFileState::notify_changed`] afterwards.
+//! Every job of a file works on this state: reads, writes, uploads and commits. Whoever makes a
+//! change that another task may be waiting for calls [`OpenFileState::notify_changed`] afterwards.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ pub(super) struct OpenFileState {
     context: Arc<FileContext>,
     ino: InodeId,
     layers: Mutex<FileLayers<ClusterFile>>,
-    /// Notified when an upload, a commit or an incomplete append ends, and when changes are dropped.
+    /// Notified when an upload, a commit or an incomplete append ends, and when changes are
+    /// dropped.
     changed: Notify,
 }
 
@@ -48,8 +49,8 @@ impl OpenFileState {
         self.layers.lock()
     }
 
-    /// Locks the layers, unless the file has failed. This is also where a file learns that the client
-    /// has lost a file lock, which makes it fail.
+    /// Locks the layers, unless the file has failed. This is also where a file learns that the
+    /// client has lost a file lock, which makes it fail.
     pub(super) fn lock_checked(&self) -> Result<MutexGuard<'_, FileLayers<ClusterFile>>, Error> {
         let mut layers = self.lock();
         layers.notice_losses(self.meta().sessions().lost_locks());
@@ -61,8 +62,8 @@ impl OpenFileState {
         Ok(layers)
     }
 
-    /// Completes at the next [`Self::notify_changed`]. Call this before looking at the state: a change
-    /// between the look and the call would otherwise never wake the caller.
+    /// Completes at the next [`Self::notify_changed`]. Call this before looking at the state: a
+    /// change between the look and the call would otherwise never wake the caller.
     pub(super) fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
@@ -132,10 +133,10 @@ impl OpenFileState {
 
     /// Rejects a change by a thread that still relies on a lost file lock.
     ///
-    /// Call this under [`Self::lock_checked`], and keep the guard until the change is applied. A lock
-    /// that is lost after this check then fails the file, because the next check finds the file dirty.
-    /// If the guard were released in between, another task could notice the loss while the file is
-    /// still clean, and the change would later be committed without the lock.
+    /// Call this under [`Self::lock_checked`], and keep the guard until the change is applied. A
+    /// lock that is lost after this check then fails the file, because the next check finds the
+    /// file dirty. If the guard were released in between, another task could notice the loss while
+    /// the file is still clean, and the change would later be committed without the lock.
     pub(super) fn check_caller(&self) -> Result<(), Error> {
         let caller = CallingThread::current();
         self.meta()

@@ -46,7 +46,8 @@ pub(super) struct Transaction<F> {
     /// Bytes of data that were put where the file was not known to have any.
     grown_bytes: u64,
     charges: ContentCharges,
-    /// The error of a write that is missing from the new content, because there was no space for it.
+    /// The error of a write that is missing from the new content, because there was no space for
+    /// it.
     refusal: Option<Error>,
     uploads: Arc<UploadGroup>,
 }
@@ -123,11 +124,11 @@ impl<F> Transaction<F> {
         self.staging.insert(attr.ino, staging);
     }
 
-    /// Returns the quota that the transaction has yet to be charged if `added_bytes` more are put where
-    /// the file has no data. `base` describes the content below.
+    /// Returns the quota that the transaction has yet to be charged if `added_bytes` more are put
+    /// where the file has no data. `base` describes the content below.
     pub(super) fn missing_quota(&self, base: &Attr, added_bytes: u64) -> u64 {
-        // Both are upper bounds of the growth. The first one credits what has been cut off or replaced,
-        // and the second one is exact for a rewrite within a sparse file.
+        // Both are upper bounds of the growth. The first one credits what has been cut off or
+        // replaced, and the second one is exact for a rewrite within a sparse file.
         let allocated = self
             .changes
             .allocated_bytes(base.size, base.allocated_bytes);
@@ -139,8 +140,8 @@ impl<F> Transaction<F> {
             .saturating_sub(self.charges.quota.amount())
     }
 
-    /// Takes over the `charges` for a change that has just been made, and that has put `added_bytes`
-    /// where the file had no data.
+    /// Takes over the `charges` for a change that has just been made, and that has put
+    /// `added_bytes` where the file had no data.
     pub(super) fn add_charges(&mut self, charges: ContentCharges, added_bytes: u64) {
         self.grown_bytes = self.grown_bytes.saturating_add(added_bytes);
         self.charges.quota.merge(charges.quota);
@@ -172,8 +173,8 @@ impl<F> Transaction<F> {
         self.charges.quota.merge(grants.overdraw(pool, missing));
     }
 
-    /// Returns the quota that the changes no longer need, because data was cut off. `base` describes
-    /// the content below.
+    /// Returns the quota that the changes no longer need, because data was cut off. `base`
+    /// describes the content below.
     pub(super) fn release_unused_quota(&mut self, base: &Attr) {
         let allocated = self
             .changes
@@ -182,8 +183,8 @@ impl<F> Transaction<F> {
         self.charges.quota.shrink_to(growth);
     }
 
-    /// Has the chunks deleted that are no longer part of the file. `neighbor` is an inode that exists
-    /// in the file's subvolume.
+    /// Has the chunks deleted that are no longer part of the file. `neighbor` is an inode that
+    /// exists in the file's subvolume.
     pub(super) fn release_unused_chunks(&mut self, neighbor: InodeId) {
         let chunks = self.changes.take_unused_chunks();
         if !chunks.is_empty() {
@@ -265,8 +266,8 @@ pub(super) enum SpacePolicy {
     RequestGrant,
 }
 
-/// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload or
-/// the commit holds a reference, even if the transaction has been discarded.
+/// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload
+/// or the commit holds a reference, even if the transaction has been discarded.
 pub(super) struct UploadGroup {
     context: Arc<FileContext>,
     session: Arc<Session>,
@@ -313,7 +314,8 @@ impl UploadGroup {
         &self.context
     }
 
-    /// Returns whether `session` has pinned the chunks, and no commit of theirs can still be applied.
+    /// Returns whether `session` has pinned the chunks, and no commit of theirs can still be
+    /// applied.
     pub(super) fn may_commit_in(&self, session: &Arc<Session>) -> bool {
         Arc::ptr_eq(&self.session, session) && *self.cleanup.lock() == Cleanup::Abandon
     }
@@ -372,11 +374,12 @@ impl UploadGroup {
 
     /// Has the cluster delete the unused chunks, while the others stay pinned for a later commit.
     ///
-    /// The cluster deletes each chunk that a commit lists and no edit uses. The file itself must not be
-    /// committed yet, so these are committed to an empty inode without a name.
+    /// The cluster deletes each chunk that a commit lists and no edit uses. The file itself must
+    /// not be committed yet, so these are committed to an empty inode without a name.
     async fn delete_unused(&self, neighbor: InodeId) -> Result<(), Error> {
         let meta = self.context.meta();
-        // One request at a time, which takes all chunks that have accumulated during the previous one.
+        // One request at a time, which takes all chunks that have accumulated during the previous
+        // one.
         let mut disposal_inode = self.disposal_inode.lock().await;
         let chunks = std::mem::take(&mut *self.unused.lock());
         if chunks.is_empty() {

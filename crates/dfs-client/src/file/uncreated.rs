@@ -1,8 +1,8 @@
 //! Changes the name and the extended attributes of a file that its first commit has yet to create.
 //!
 //! Such a change only edits the [`PendingInode`], of which the first commit sends a copy. If it ran
-//! while that commit is in flight, it would report success and then vanish with the `PendingInode`. It
-//! therefore takes the commit lock, and finds the file either still uncreated or created. In the
+//! while that commit is in flight, it would report success and then vanish with the `PendingInode`.
+//! It therefore takes the commit lock, and finds the file either still uncreated or created. In the
 //! second case the caller sends an ordinary request instead.
 
 use std::sync::Arc;
@@ -30,8 +30,8 @@ pub(super) struct UncreatedFile<'a> {
 }
 
 impl<'a> UncreatedFile<'a> {
-    /// Waits for a commit that is in flight or in the write-behind log. Returns `None` if the file is
-    /// created.
+    /// Waits for a commit that is in flight or in the write-behind log. Returns `None` if the file
+    /// is created.
     pub(super) async fn lock(file: &'a ClusterFile) -> Result<Option<Self>, Error> {
         if file.is_created() {
             return Ok(None);

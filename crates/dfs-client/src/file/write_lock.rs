@@ -1,11 +1,11 @@
 //! The lock that keeps a commit from taking half of a write.
 //!
-//! A write of more than 1 MiB is buffered in pieces, and waits for memory between them. A commit takes
-//! the dirty changes under the same lock, so it includes all pieces or none.
+//! A write of more than 1 MiB is buffered in pieces, and waits for memory between them. A commit
+//! takes the dirty changes under the same lock, so it includes all pieces or none.
 //!
-//! The kernel also splits one `write` system call into several appends, and the lock is free between
-//! them. If a periodic commit ran there, another client's append could land in the middle of the
-//! record. The lock therefore remembers whether the last append may continue.
+//! The kernel also splits one `write` system call into several appends, and the lock is free
+//! between them. If a periodic commit ran there, another client's append could land in the middle
+//! of the record. The lock therefore remembers whether the last append may continue.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ pub(super) type WriteGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 #[derive(Default)]
 pub(super) struct WriteLock {
     lock: tokio::sync::Mutex<()>,
-    /// Time of the last append, if it may be continued. Set only under `lock`, but cleared at any time.
+    /// Time of the last append, if it may be continued. Set only under `lock`, but cleared at any
+    /// time.
     incomplete_append: Mutex<Option<Instant>>,
 }
 
@@ -36,8 +37,8 @@ impl WriteLock {
         self.lock.try_lock().ok()
     }
 
-    /// Takes the lock for a commit. A periodic commit first waits for a moment at which no append is
-    /// incomplete, but not forever, because a busy writer may never leave one.
+    /// Takes the lock for a commit. A periodic commit first waits for a moment at which no append
+    /// is incomplete, but not forever, because a busy writer may never leave one.
     pub(super) async fn lock_between_records(
         &self,
         state: &OpenFileState,
@@ -63,7 +64,8 @@ impl WriteLock {
         }
     }
 
-    /// Records that the next append may continue the one that the caller has just made under the lock.
+    /// Records that the next append may continue the one that the caller has just made under the
+    /// lock.
     pub(super) fn expect_continuation(&self) {
         *self.incomplete_append.lock() = Some(Instant::now());
     }

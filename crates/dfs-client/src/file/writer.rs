@@ -1,12 +1,13 @@
 //! Changes of a file's content, and their write-back.
 //!
 //! A write is copied into a chunk buffer of the dirty layer. A buffer that is full, or whose memory
-//! another writer needs, is uploaded in the background. That write-back only stores chunks: no other
-//! client sees them before the commit.
+//! another writer needs, is uploaded in the background. That write-back only stores chunks: no
+//! other client sees them before the commit.
 //!
-//! A change is accepted only once the space for its upload and its commit is set aside, because shells
-//! and many other programs ignore the error of close(2). The pages of a mapping are the exception: the
-//! program has long since stored into them, so they are accepted in any case, and wait for room.
+//! A change is accepted only once the space for its upload and its commit is set aside, because
+//! shells and many other programs ignore the error of close(2). The pages of a mapping are the
+//! exception: the program has long since stored into them, so they are accepted in any case, and
+//! wait for room.
 
 use std::sync::Arc;
 
@@ -82,8 +83,8 @@ impl StepCharges {
         !self.waived.contains(&SpaceKind::Storage)
     }
 
-    /// Takes what `step` needs from the grants. Returns the first pool that has too little, with the
-    /// amount. The result is valid for as long as the caller holds the write lock.
+    /// Takes what `step` needs from the grants. Returns the first pool that has too little, with
+    /// the amount. The result is valid for as long as the caller holds the write lock.
     fn try_complete(
         &mut self,
         state: &OpenFileState,
@@ -150,7 +151,8 @@ impl StepCharges {
     ) -> Result<(), Error> {
         let settled = async {
             if pool.kind == SpaceKind::Storage {
-                // The leader evicts trash only for data that the storage nodes have, not for grants.
+                // The leader evicts trash only for data that the storage nodes have, not for
+                // grants.
                 state.context().registry().upload_all();
             }
             let settled = state.wait_for(|layers| layers.is_settled().then_some(()));
@@ -279,12 +281,12 @@ impl<'a> ContentWriter<'a> {
         Ok(())
     }
 
-    /// Takes the write lock for a change of the bytes before the offset `reach`, and the space for its
-    /// `first` step. A write passes the number of its bytes.
+    /// Takes the write lock for a change of the bytes before the offset `reach`, and the space for
+    /// its `first` step. A write passes the number of its bytes.
     ///
-    /// The change may have to wait for a commit, or for the write-behind log, also when it waits for
-    /// space. Both take the write lock themselves, so it is released meanwhile, and the conditions are
-    /// checked again afterwards.
+    /// The change may have to wait for a commit, or for the write-behind log, also when it waits
+    /// for space. Both take the write lock themselves, so it is released meanwhile, and the
+    /// conditions are checked again afterwards.
     async fn lock(
         file: &'a ClusterFile,
         reach: u64,
@@ -344,8 +346,8 @@ impl<'a> ContentWriter<'a> {
                 .checked_end(self.file.size(), data.len() as u64)?;
         }
         for (index, piece) in data.chunks(ATOMIC_WRITE_BYTES).enumerate() {
-            // A write of several pieces is too large for the log, so the log does not need this file's
-            // write lock while the write waits for space.
+            // A write of several pieces is too large for the log, so the log does not need this
+            // file's write lock while the write waits for space.
             let step = ContentStep::Write(position, piece.len() as u64);
             while index > 0
                 && let Some((pool, amount)) = self.space.try_complete(self.state, step)

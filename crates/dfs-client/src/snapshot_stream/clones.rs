@@ -1,7 +1,7 @@
 //! Sends data that several files share only once in a transfer.
 //!
-//! The sender of the stream finds clones of files in the base. It keeps no state between pages, so the
-//! clones among new files are found here. A chunk that is forgotten is sent again.
+//! The sender of the stream finds clones of files in the base. It keeps no state between pages, so
+//! the clones among new files are found here. A chunk that is forgotten is sent again.
 
 use std::{collections::HashMap, num::NonZeroUsize, sync::Arc};
 
@@ -12,8 +12,9 @@ use lru::LruCache;
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not zero");
 /// Files in deeper directories are not remembered, which bounds the memory.
 const DEPTH_MAX: usize = 64;
-/// Once the paths of the sources have added this many bytes of names to a page, its further data is sent
-/// again. Each range can have another source, and their paths together could exceed the size of a request.
+/// Once the paths of the sources have added this many bytes of names to a page, its further data is
+/// sent again. Each range can have another source, and their paths together could exceed the size
+/// of a request.
 const SOURCE_NAME_BYTES_MAX: usize = 4 << 20;
 
 /// The names from the top directory to a file, each with [`v1::InodeLocator::in_base`].
@@ -120,7 +121,8 @@ mod tests {
 
     const FILES: u32 = 1000;
 
-    /// A page with one shared chunk for each of [`FILES`] files, which are in a directory with a long path.
+    /// A page with one shared chunk for each of [`FILES`] files, which are in a directory with a
+    /// long path.
     fn page_of_shared_files() -> v1::StreamPage {
         let mut page = v1::StreamPage::default();
         let path: StreamPath = vec![(vec![b'd'; 255].into(), false); DEPTH_MAX - 1].into();

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};
 use dfs_types::checksum::BLOCK_BYTES;
 
-/// Builds the records and the chunks of one page. A chunk has the data of one file, so that deleting
-/// the file frees it.
+/// Builds the records and the chunks of one page. A chunk has the data of one file, so that
+/// deleting the file frees it.
 pub(super) struct PagePacker {
     chunk_bytes_max: usize,
     records: Vec<v1::StreamRecord>,

@@ -210,8 +210,8 @@ impl<'a> Decision<'a> {
     /// covers them.
     ///
     /// If one link remains, later changes of the file must claim the directory of that link, which
-    /// need not be `dir`. The cache does not record the names of an inode, so the link is only found
-    /// if it is in the log.
+    /// need not be `dir`. The cache does not record the names of an inode, so the link is only
+    /// found if it is in the log.
     fn without_name(&mut self, file: Attr, dir: &Attr, name: &[u8]) -> Option<(Attr, LeaseKey)> {
         let nlink = file.nlink - 1;
         let mut parent = dir.ino;

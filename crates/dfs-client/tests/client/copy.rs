@@ -562,7 +562,8 @@ async fn clone_follows_replaced_directories_and_skips_removed_ones() {
     dfs.link(put(&dfs, "f", b"new").await.ino(), new.ino, b"f")
         .await
         .expect("linked");
-    // The first progress report follows the listing of `tree`, before its subdirectories are listed.
+    // The first progress report follows the listing of `tree`, before its subdirectories are
+    // listed.
     let once = std::sync::Once::new();
     let progress = |_| {
         once.call_once(|| {

@@ -64,7 +64,8 @@ pub(crate) enum Fault {
     LoseResponse,
     /// Delays the request until [`Proxy::heal`].
     HoldRequest,
-    /// Delays a read until this many ranges have been requested, and then releases all held requests.
+    /// Delays a read until this many ranges have been requested, and then releases all held
+    /// requests.
     HoldUntilRanges(usize),
     /// Forwards the request, and delays the response until [`Proxy::heal`].
     HoldResponse,
@@ -201,8 +202,8 @@ impl Proxy {
             .collect()
     }
 
-    /// Applies [`Fault::HoldUntilRanges`]. `healed` must have subscribed before the request was recorded,
-    /// or it could miss the release.
+    /// Applies [`Fault::HoldUntilRanges`]. `healed` must have subscribed before the request was
+    /// recorded, or it could miss the release.
     async fn hold_until_ranges(&self, count: usize, healed: &mut watch::Receiver<()>) {
         if self.calls("GetChunk") < count {
             healed.changed().await.expect("the proxy exists");

@@ -1,8 +1,8 @@
 //! Keeps clap, prost and tonic out of the public API.
 //!
 //! Stable Rust has no lint for that, so this test reads the sources. It relies on rustfmt's layout,
-//! and on the `unreachable_pub` lint, under which `pub` means exported. It does not see through type
-//! aliases or into the types of other crates.
+//! and on the `unreachable_pub` lint, under which `pub` means exported. It does not see through
+//! type aliases or into the types of other crates.
 
 use std::{fs, path::Path};
 

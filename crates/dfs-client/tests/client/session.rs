@@ -425,7 +425,8 @@ async fn conditional_unlock_decides_between_the_lock_requests_of_its_owner() {
         conflict.expect("answered").is_some()
     };
 
-    // A decision during the earlier request would find no lock, and the unlock would then release the new one.
+    // A decision during the earlier request would find no lock, and the unlock would then release
+    // the new one.
     let is_unlocked = || !locks.has_exclusive_lock(ino, request);
     let (outcome, ()) = futures::join!(
         locks.try_lock(ino, request, true),

@@ -595,7 +595,8 @@ async fn discard_gives_up_a_stalled_commit() {
 
 #[tokio::test]
 async fn commit_stores_a_chunk_again_after_the_removal_of_its_nodes() {
-    // With a smaller quorum, the two nodes that are removed may be the only ones that have acknowledged.
+    // With a smaller quorum, the two nodes that are removed may be the only ones that have
+    // acknowledged.
     let mut cluster = Cluster::with_flags(1, 3, &[("--write-quorum", "3")]).await;
     let dfs = cluster.connect().await;
     let file = create(&dfs, "f").await;

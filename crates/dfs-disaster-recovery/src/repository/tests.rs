@@ -356,7 +356,8 @@ async fn damaged_leaf_of_a_catalog_spares_the_other_files() -> Result<(), Reposi
         let repository = reopen(&root, &original.key).await;
         let restored = restorable(&repository).await?.remove(0);
         let reports = reported(&repository, PackSample::Suspects).await;
-        // A file needs its entry, or its inode and its extent. The last leaf may end one file further.
+        // A file needs its entry, or its inode and its extent. The last leaf may end one file
+        // further.
         let held = original.read_node(leaf).await?.records.len();
         assert!(
             restored.len() + held + 1 >= names.len(),

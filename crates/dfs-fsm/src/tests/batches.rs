@@ -140,8 +140,8 @@ fn removed_lock_file(writer: &mut Writer, name: &str) -> Op {
     commit(lock)
 }
 
-/// Makes `session` use the names `PREFIX-0` to `PREFIX-COUNT`. The state, which the fixture checks after
-/// every command, stays small.
+/// Makes `session` use the names `PREFIX-0` to `PREFIX-COUNT`. The state, which the fixture checks
+/// after every command, stays small.
 fn change_names(writer: &mut Writer, session: SessionId, prefix: &str, count: usize) {
     let dir = writer.dir;
     let name = |number: usize| format!("{prefix}-{number}");

@@ -13,7 +13,8 @@ use crate::{
     test_support::{MemoryStore, check},
 };
 
-/// Loads the records of `state` into a new store and opens it, like the receiver of a Raft snapshot.
+/// Loads the records of `state` into a new store and opens it, like the receiver of a Raft
+/// snapshot.
 pub(super) fn reopened(state: &MetaState) -> MetaState {
     let mut reopened = open(&store_of(state));
     *reopened.core_mut().limits_mut() = state.core().limits();

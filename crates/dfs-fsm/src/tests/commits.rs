@@ -605,7 +605,8 @@ impl StoreView for CountingStore {
     fn report(&self, _: &StoreFault) {}
 }
 
-/// The records that an overwrite, a hole and an append read and write in a file of `extents` chunks.
+/// The records that an overwrite, a hole and an append read and write in a file of `extents`
+/// chunks.
 fn work_of_small_commit(extents: usize) -> (usize, usize) {
     let (mut fixture, s, ino) = dense_file(extents);
     let mut store = CountingStore::default();

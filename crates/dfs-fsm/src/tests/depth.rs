@@ -33,8 +33,8 @@ impl DepthFixture {
             .must(Command::SetFeatureVersion(MIRROR_ISOLATION_VERSION));
     }
 
-    /// Creates `levels` directories with `name` inside each other. Returns the root and these, so that
-    /// the index of each is its depth.
+    /// Creates `levels` directories with `name` inside each other. Returns the root and these, so
+    /// that the index of each is its depth.
     fn chain(&mut self, name: &str, levels: usize) -> Vec<InodeId> {
         let mut dirs = vec![ROOT];
         for depth in 0..levels {

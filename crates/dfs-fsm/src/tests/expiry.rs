@@ -473,7 +473,8 @@ fn directories_with_their_own_permissions_or_attributes_stay() {
     assert_eq!(scratch.expire_directories_in(parent), kept);
     assert_eq!(scratch.expire_directories_in(unlisted), ["dir"]);
 
-    // A change of the parent after the nomination counts, although the directory itself is unchanged.
+    // A change of the parent after the nomination counts, although the directory itself is
+    // unchanged.
     scratch.set_attr(opened, |attrs| attrs.mode = Some(0o777));
     assert_eq!(scratch.expire_directories_in(opened), ["dir"]);
 }

@@ -131,8 +131,8 @@ impl Bounds {
             .any(|set| set.contains(&ino))
     }
 
-    /// Describes the first change that exceeds the bounds. The state machine allocates inode numbers
-    /// from `first_allocated` on.
+    /// Describes the first change that exceeds the bounds. The state machine allocates inode
+    /// numbers from `first_allocated` on.
     fn check(
         &self,
         (before, after): (&Namespace, &Namespace),

@@ -49,7 +49,8 @@ fn imported_modules(source: &str) -> Vec<String> {
         .collect()
 }
 
-/// The files of the module at `path`, which has no extension, and of its submodules other than tests.
+/// The files of the module at `path`, which has no extension, and of its submodules other than
+/// tests.
 fn source_files(path: &Path) -> Vec<PathBuf> {
     let children = fs::read_dir(path).into_iter().flatten();
     let modules = children

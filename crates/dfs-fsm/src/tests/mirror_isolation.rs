@@ -158,7 +158,8 @@ impl MirrorFixture {
         innermost
     }
 
-    /// Creates a directory with [`DAMAGED_FILES`] files, whose names are their numbers in four digits.
+    /// Creates a directory with [`DAMAGED_FILES`] files, whose names are their numbers in four
+    /// digits.
     fn create_damaged_files(&mut self) -> InodeId {
         let dir = self.create(mkdir(self.source, "damaged"));
         for number in 0..DAMAGED_FILES {

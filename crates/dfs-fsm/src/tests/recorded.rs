@@ -139,8 +139,8 @@ fn recorded_log_replays_to_same_states() {
     check_complete(&commands, &tables);
 }
 
-/// Returns the lines for `script`. Those of `old` stay as they are if only the name of their command
-/// differs, which is a comment.
+/// Returns the lines for `script`. Those of `old` stay as they are if only the name of their
+/// command differs, which is a comment.
 fn record(script: &[CommandBatch], old: &str) -> String {
     let mut state = with_test_limits(MetaState::default());
     let mut last_ns = 0;
@@ -577,7 +577,8 @@ fn script() -> Vec<CommandBatch> {
     fixture.batches
 }
 
-/// Clones a file into a subvolume, and completes the sweep that the new feature version has requested.
+/// Clones a file into a subvolume, and completes the sweep that the new feature version has
+/// requested.
 fn script_cloned_files(fixture: &mut Fixture, session: SessionId) {
     let create = |root: InodeId| log_subvolume::Change::Create(root.0);
     let (root, _) = new_subvolume(fixture, session, (ROOT, "with-clone"), create);
@@ -762,7 +763,8 @@ fn script_expired_maintenance(fixture: &mut Fixture) {
         .expect("is over");
 }
 
-/// Storage classes, and a file with two names that expires with its directory, but not by a clock jump.
+/// Storage classes, and a file with two names that expires with its directory, but not by a clock
+/// jump.
 fn script_lifecycle(fixture: &mut Fixture) {
     const SECOND_NS: i64 = 1_000_000_000;
     let nodes = [(24, "ssd"), (25, "hdd")].map(|(n, class)| {

@@ -1,4 +1,5 @@
-//! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and removed trees.
+//! The rules of subvolumes: boundaries, conversion, nesting, snapshots, quotas, policies and
+//! removed trees.
 
 use dfs_proto::v1::{self, log_subvolume::Change, mutate_request::Op};
 use dfs_types::{
@@ -506,8 +507,9 @@ fn lowering_the_policy_of_the_source_does_not_weaken_a_clone() {
     assert_eq!(data.listed_fit(source), Some(PolicyFit::Different));
 }
 
-/// Returns a cluster in which only a snapshot of `/data` has the chunks 1 to 3, in a file that was moved
-/// from the first of the two subvolumes to the second. Both have four replicas, and the cluster three.
+/// Returns a cluster in which only a snapshot of `/data` has the chunks 1 to 3, in a file that was
+/// moved from the first of the two subvolumes to the second. Both have four replicas, and the
+/// cluster three.
 fn with_moved_file_in_snapshot(trash_retention_ns: i64) -> (SubvolumeFixture, [SubvolumeId; 2]) {
     let mut data = SubvolumeFixture::with_cloned_files();
     data.fixture

@@ -1,7 +1,7 @@
 //! Edits the extents of a file and collects the resulting reference count changes.
 //!
-//! The editor changes only the tables and allocates ids, so the caller can roll back a failed commit.
-//! Each operation costs O(log n) per extent that it changes.
+//! The editor changes only the tables and allocates ids, so the caller can roll back a failed
+//! commit. Each operation costs O(log n) per extent that it changes.
 //!
 //! The extents of a file are disjoint, merged and within its size, and [`FileContent`] has their
 //! totals. `test_support::check` verifies this by reading all extents. The assertions here cover

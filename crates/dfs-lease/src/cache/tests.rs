@@ -116,7 +116,8 @@ fn absent_names_do_not_accumulate() {
     assert_eq!(list(&mut table).as_deref(), Some("a"));
 }
 
-/// Stores the attributes of an inode in `subvolume`, and returns whether the table has accepted them.
+/// Stores the attributes of an inode in `subvolume`, and returns whether the table has accepted
+/// them.
 fn insert_in_subvolume(
     table: &mut CacheTable<()>,
     ino: InodeId,

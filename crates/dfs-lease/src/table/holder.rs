@@ -305,7 +305,8 @@ impl Holder {
         self.acked >= position
     }
 
-    /// Records that the recalls up to `position` have taken effect. Returns the leases that this ends.
+    /// Records that the recalls up to `position` have taken effect. Returns the leases that this
+    /// ends.
     pub(super) fn acknowledge(&mut self, position: u64) -> Vec<LeaseKey> {
         let mut ended = Vec::new();
         while self.acked < position

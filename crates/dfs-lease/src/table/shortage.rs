@@ -19,13 +19,14 @@ const CLIENTS_PER_ROUND: usize = 16;
 /// A round that is not complete after this time ends the shortage.
 const ROUND_MAX: Duration = Duration::from_secs(60);
 
-/// Measures for how long many clients have been refused leases because they have used up their share.
+/// Measures for how long many clients have been refused leases because they have used up their
+/// share.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct ShortageTracker {
     since: Duration,
     round_start: Duration,
-    /// The clients that were refused in this round. A restricted credential counts once, because a tenant
-    /// could otherwise fake a shortage by opening more sessions.
+    /// The clients that were refused in this round. A restricted credential counts once, because a
+    /// tenant could otherwise fake a shortage by opening more sessions.
     refused: BTreeSet<(CredentialId, Option<SessionId>)>,
 }
 

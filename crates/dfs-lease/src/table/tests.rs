@@ -31,7 +31,8 @@ fn lease(table: &mut LeaseTable, id: HolderId, dir: InodeId, now: Duration) -> b
     table.grant_listing(id, dir, table.stamp(), now)
 }
 
-/// Changes a name in `dir`, while the holders `prompt` acknowledge at once. Returns when it is applied.
+/// Changes a name in `dir`, while the holders `prompt` acknowledge at once. Returns when it is
+/// applied.
 fn change(
     table: &mut LeaseTable,
     dir: InodeId,
@@ -198,8 +199,8 @@ fn leases_are_bounded_per_holder_and_credential() {
     assert_eq!(granted, [32, 32, 0]);
 }
 
-/// Lets `early` take all the leases that they can get. They stay active, acknowledge nothing, and keep
-/// asking. Returns how many of the 8 leases that `late` asks for one term later are granted.
+/// Lets `early` take all the leases that they can get. They stay active, acknowledge nothing, and
+/// keep asking. Returns how many of the 8 leases that `late` asks for one term later are granted.
 fn leases_of_late_holder(early: impl Iterator<Item = HolderOwner>, late: HolderOwner) -> usize {
     // Below three quarters of `per_holder`, so that no holder ends its own leases.
     const WANTED: u64 = 16;
@@ -541,7 +542,8 @@ fn exclusive_name_is_lost_only_if_its_recall_is_not_answered() {
     let mut answered = table.clone();
     assert_eq!(acknowledge_all(&mut answered, id), [Recall::Exclusive]);
     assert_eq!(answered.poll_exclusive(&mut wait.clone(), START), None);
-    // The holder has reported its reservations, so a commit that still names the lease is a delayed one.
+    // The holder has reported its reservations, so a commit that still names the lease is a delayed
+    // one.
     assert_eq!(answered.name_fate(SessionId(1), &wanted), NameFate::Lost);
     assert_eq!(answered.unrecorded_lapses(), []);
 

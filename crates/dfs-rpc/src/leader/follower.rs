@@ -1,7 +1,7 @@
 //! The client of follower reads, which any metadata node serves within a staleness bound.
 //!
-//! - **Spread.** Each client orders the nodes at random, starts with the first one, and moves to the
-//!   next one after a failure.
+//! - **Spread.** Each client orders the nodes at random, starts with the first one, and moves to
+//!   the next one after a failure.
 //! - **Sticky.** It stays with a node that works, because another node may first have to catch up
 //!   with what the client has seen.
 //! - **Followers first.** It leaves the leader for the next node. A client of the leader can see

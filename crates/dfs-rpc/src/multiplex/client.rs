@@ -20,7 +20,8 @@ use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Channel};
 use super::{CALLS_MAX, MESSAGE_BYTES_MAX, PATH};
 use crate::RequestId;
 
-/// A stream without calls is closed after this time, because the connection is pinged while it is open.
+/// A stream without calls is closed after this time, because the connection is pinged while it is
+/// open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stream of one channel.
@@ -170,7 +171,8 @@ impl StreamDriver {
                         drop(caller.send(response));
                     }
                 } else if waiting.is_empty() {
-                    // Takes no further call, and no other stream is opened before this driver is gone.
+                    // Takes no further call, and no other stream is opened before this driver is
+                    // gone.
                     *stream = StreamState::Opening;
                     return false;
                 }

@@ -1,8 +1,9 @@
 //! The server side of the stream.
 //!
-//! The body of the response drives everything: it reads requests, spawns their handlers, and collects the
-//! results. HTTP/2 polls it only while the client reads, so a client that does not read gets no further
-//! calls handled. Dropping it aborts the handlers, as a reset does for a unary call.
+//! The body of the response drives everything: it reads requests, spawns their handlers, and
+//! collects the results. HTTP/2 polls it only while the client reads, so a client that does not
+//! read gets no further calls handled. Dropping it aborts the handlers, as a reset does for a unary
+//! call.
 
 use std::{
     collections::BTreeMap,
@@ -59,8 +60,8 @@ pub struct MultiplexedCall {
 type Handler =
     Box<dyn Fn(MultiplexedCall) -> BoxFuture<'static, Result<Response<Reply>, Status>> + Send>;
 
-/// Serves the stream that `request` opens, and runs `handle` for each call in a task of its own. Once
-/// `shutdown` is cancelled, the stream ends with the last call in progress.
+/// Serves the stream that `request` opens, and runs `handle` for each call in a task of its own.
+/// Once `shutdown` is cancelled, the stream ends with the last call in progress.
 pub fn serve(
     request: http::Request<Body>,
     shutdown: CancellationToken,

@@ -128,8 +128,8 @@ pub fn generate_authority() -> Result<v1::CertificateAuthority, AuthorityError> 
     })
 }
 
-/// Imports an operator's root or intermediate authority from PEM text. The first certificate becomes
-/// the trust anchor, so the cluster does not trust other certificates of its parent.
+/// Imports an operator's root or intermediate authority from PEM text. The first certificate
+/// becomes the trust anchor, so the cluster does not trust other certificates of its parent.
 ///
 /// # Errors
 /// The certificate or the key is unusable, or they do not belong together.
@@ -317,8 +317,8 @@ impl CertificateIssuer {
             .collect()
     }
 
-    /// Issues a certificate (DER) for an HTTPS server with these DNS names and IP addresses. It names
-    /// no credential, so no process of the cluster accepts it. The oldest authority signs it.
+    /// Issues a certificate (DER) for an HTTPS server with these DNS names and IP addresses. It
+    /// names no credential, so no process of the cluster accepts it. The oldest authority signs it.
     ///
     /// # Errors
     /// The key or a name is malformed.

@@ -234,8 +234,8 @@ impl Credentials {
         self.current().capability_keys.clone()
     }
 
-    /// Estimates the median clock of the nodes, in nanoseconds since the Unix epoch. Certificates and
-    /// capabilities expire in this time. It is the local wall clock until the first refresh.
+    /// Estimates the median clock of the nodes, in nanoseconds since the Unix epoch. Certificates
+    /// and capabilities expire in this time. It is the local wall clock until the first refresh.
     #[must_use]
     pub fn cluster_time_ns(&self) -> i64 {
         self.synchronized_time_ns().unwrap_or_else(wall_clock_ns)
@@ -308,9 +308,10 @@ impl Credentials {
 
     /// Makes a rotation of the authority wait for `other`, until that is dropped or revoked.
     ///
-    /// The old authority is retired as soon as every registered credential has confirmed a certificate from the
-    /// new one. Credentials that the leader does not track would be locked out by that, so these ones confirm
-    /// only the authorities from which `other` has a certificate too.
+    /// The old authority is retired as soon as every registered credential has confirmed a
+    /// certificate from the new one. Credentials that the leader does not track would be locked out
+    /// by that, so these ones confirm only the authorities from which `other` has a certificate
+    /// too.
     pub fn add_dependent(&self, other: &Self) {
         let mut dependents = self.shared.dependents.lock();
         dependents.retain(|dependent| dependent.strong_count() > 0);
@@ -382,7 +383,8 @@ impl Credentials {
         Ok(true)
     }
 
-    /// Writes a renewal back, unless `dfsctl join` has put another credential into the file. Blocks.
+    /// Writes a renewal back, unless `dfsctl join` has put another credential into the file.
+    /// Blocks.
     ///
     /// # Errors
     /// The file cannot be read or replaced.

@@ -287,8 +287,8 @@ impl Dialer {
     }
 }
 
-/// Presents the certificates that are current when they are sent. A handshake can stall for seconds,
-/// and the authority of those from its start may have been retired by then.
+/// Presents the certificates that are current when they are sent. A handshake can stall for
+/// seconds, and the authority of those from its start may have been retired by then.
 #[derive(Debug)]
 struct CertificateResolver(Credentials);
 

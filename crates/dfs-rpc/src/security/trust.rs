@@ -110,8 +110,8 @@ impl TrustStore {
         })
     }
 
-    /// Identifies the owner of the key in the first of `presented`, which is the key that signed the
-    /// handshake. Ignores expiry and revocation.
+    /// Identifies the owner of the key in the first of `presented`, which is the key that signed
+    /// the handshake. Ignores expiry and revocation.
     pub(super) fn identify(
         &self,
         presented: &[CertificateDer<'_>],

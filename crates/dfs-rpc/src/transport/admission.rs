@@ -30,7 +30,8 @@ pub(super) struct ConnectionLimits {
     pub(super) clients: usize,
     /// Of an unrestricted credential, which all machines of a cluster may share.
     pub(super) per_credential: usize,
-    /// Of a tenant or a storage node, which must not be able to fill the server's memory with connections.
+    /// Of a tenant or a storage node, which must not be able to fill the server's memory with
+    /// connections.
     pub(super) per_restricted_credential: usize,
 }
 
@@ -97,8 +98,8 @@ impl ConnectionTable {
         })
     }
 
-    /// Adds a new connection. If there are too many, closes the oldest unauthenticated connection of
-    /// the address that has the most.
+    /// Adds a new connection. If there are too many, closes the oldest unauthenticated connection
+    /// of the address that has the most.
     pub(super) fn admit(
         self: &Arc<Self>,
         address: Option<IpAddr>,
@@ -140,7 +141,8 @@ enum SlotKind {
 
 impl ConnectionSlot {
     /// Charges the connection to `credential`. Returns the counter of request bytes that all its
-    /// connections share. A refusal is recorded in `refusals`, unless the peer can fall back to gRPC.
+    /// connections share. A refusal is recorded in `refusals`, unless the peer can fall back to
+    /// gRPC.
     pub(super) fn authenticate(
         &mut self,
         credential: &Credential,
@@ -310,8 +312,8 @@ mod tests {
         );
     }
 
-    /// Lets a client credential with `scope` open connections to `table` twice a minute, and keep those
-    /// that it gets. Returns the refusals and the time after ten minutes.
+    /// Lets a client credential with `scope` open connections to `table` twice a minute, and keep
+    /// those that it gets. Returns the refusals and the time after ten minutes.
     fn keep_connecting(
         table: &Arc<ConnectionTable>,
         scope: AccessScope,

@@ -104,12 +104,13 @@ impl ConnectionPeer {
     }
 }
 
-/// The source address of a `Join` or `CheckJoin` request, which has no [`Caller`]; in its extensions.
+/// The source address of a `Join` or `CheckJoin` request, which has no [`Caller`]; in its
+/// extensions.
 #[derive(Clone, Copy, Debug)]
 pub struct SourceAddress(pub Option<SocketAddr>);
 
-/// A server layer that rejects requests unless the [RPC table](dfs_proto::rpc_table) allows them. It adds the
-/// [`Caller`] and the connection's [`TrafficCounter`] to the extensions of the others.
+/// A server layer that rejects requests unless the [RPC table](dfs_proto::rpc_table) allows them.
+/// It adds the [`Caller`] and the connection's [`TrafficCounter`] to the extensions of the others.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthorizationLayer;
 

@@ -50,8 +50,8 @@ pub struct Connection {
 /// Whether a small write first yields to other tasks.
 ///
 /// The task that sends a request body runs only after the connection has opened the stream, and by
-/// then the connection is already flushing the headers. Yielding once lets the body join that write,
-/// which saves a system call on both sides and a wake-up of the server.
+/// then the connection is already flushing the headers. Yielding once lets the body join that
+/// write, which saves a system call on both sides and a wake-up of the server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextWrite {
     /// An accepted or a framed connection, whose messages are complete when they are flushed.

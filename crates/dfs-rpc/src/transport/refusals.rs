@@ -32,8 +32,8 @@ impl ConnectionRefusals {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Returns for how long the server has refused connections in every minute, or zero if it no longer
-    /// does. Refusals of a restricted credential at its own limit are left out.
+    /// Returns for how long the server has refused connections in every minute, or zero if it no
+    /// longer does. Refusals of a restricted credential at its own limit are left out.
     #[must_use]
     pub fn shortage(&self, now: Instant) -> Duration {
         let period = *self.shortage.lock();

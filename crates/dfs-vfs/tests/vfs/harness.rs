@@ -35,8 +35,8 @@ pub(crate) const NOBODY: Caller = Caller {
 };
 /// The client deadline of tests that wait for it to expire.
 pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(3);
-/// The client deadline of all other tests. The servers are not optimized, so a large commit can take a
-/// slow machine longer than the default.
+/// The client deadline of all other tests. The servers are not optimized, so a large commit can
+/// take a slow machine longer than the default.
 pub(crate) const LONG_DEADLINE: Duration = Duration::from_secs(300);
 
 /// A notification that affects the pages or the size of a file.

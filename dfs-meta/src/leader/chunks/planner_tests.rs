@@ -1,17 +1,17 @@
-//! Runs the placement, repair, trim and rebalance planners through years in the life of a cluster of 1,000
-//! uneven nodes.
+//! Runs the placement, repair, trim and rebalance planners through years in the life of a cluster
+//! of 1,000 uneven nodes.
 //!
-//! The planners make every decision, and the model carries it out at once. The checks use only the model's
-//! own racks, hosts and disks, and none of the planners' scores:
+//! The planners make every decision, and the model carries it out at once. The checks use only the
+//! model's own racks, hosts and disks, and none of the planners' scores:
 //!
 //! - No disk gets more than twice the average of the writes.
-//! - A new replica goes to an unused rack if there is one, and no trim, move or retirement lowers the
-//!   [`FaultTolerance`] of a chunk.
-//! - A rebalance ends within a number of moves that is known beforehand, with all chunks spread and all
-//!   nodes balanced.
+//! - A new replica goes to an unused rack if there is one, and no trim, move or retirement lowers
+//!   the [`FaultTolerance`] of a chunk.
+//! - A rebalance ends within a number of moves that is known beforehand, with all chunks spread and
+//!   all nodes balanced.
 //!
-//! A repair or a move reads all nodes, which takes milliseconds without optimization. A disk therefore has
-//! room for only a few chunks, so that a year needs about a thousand such decisions.
+//! A repair or a move reads all nodes, which takes milliseconds without optimization. A disk
+//! therefore has room for only a few chunks, so that a year needs about a thousand such decisions.
 
 use std::{collections::BTreeSet, ops::Range, time::Instant};
 
@@ -39,7 +39,8 @@ const CHUNK_BYTES: u64 = CHUNK_LENGTH as u64;
 /// The kinds of node that the cluster starts with, as (disks, chunks per disk).
 const OLD_HARDWARE: [(usize, usize); 7] =
     [(1, 16), (2, 12), (3, 8), (4, 12), (4, 16), (6, 8), (12, 8)];
-/// The nodes that are added. Without the cap, their disks would get five times the average of the writes.
+/// The nodes that are added. Without the cap, their disks would get five times the average of the
+/// writes.
 const NEW_HARDWARE: (usize, usize) = (6, 24);
 
 /// The number of chunks that are placed between two heartbeats.
@@ -101,8 +102,8 @@ impl ModelNode {
     }
 }
 
-/// How many racks, and how many hosts, must fail to lose a chunk. Counted up to the replication factor,
-/// because a trim may give up what exceeds it.
+/// How many racks, and how many hosts, must fail to lose a chunk. Counted up to the replication
+/// factor, because a trim may give up what exceeds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FaultTolerance {
     racks: usize,
@@ -132,8 +133,8 @@ fn index_of(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
-/// Returns a count that random events exceed with a probability below 10^-9, if the probabilities of the
-/// events, each given the earlier ones, sum to at most `mean` (Freedman's inequality).
+/// Returns a count that random events exceed with a probability below 10^-9, if the probabilities
+/// of the events, each given the earlier ones, sum to at most `mean` (Freedman's inequality).
 fn count_limit(mean: f64) -> f64 {
     let exponent = 1e9_f64.ln();
     mean + exponent / 3.0 + (exponent * exponent / 9.0 + 2.0 * exponent * mean).sqrt()
@@ -335,13 +336,14 @@ impl ClusterModel {
         }
     }
 
-    /// Measures the share of the writes of each node, and that of the empty nodes `added` together. The
-    /// limit for one node catches only a hot spot; the sum has enough writes to show a smaller bias.
+    /// Measures the share of the writes of each node, and that of the empty nodes `added` together.
+    /// The limit for one node catches only a hot spot; the sum has enough writes to show a smaller
+    /// bias.
     fn check_write_shares(&mut self, added: Range<usize>) {
         let usable_disks = self.usable_disks();
         let mut received = vec![0.0; self.nodes.len()];
-        // What one disk in each rack would receive if each replica went to any of the disks that rank
-        // equal for it, which are those in the racks that the chunk does not use yet.
+        // What one disk in each rack would receive if each replica went to any of the disks that
+        // rank equal for it, which are those in the racks that the chunk does not use yet.
         let mut disk_average = [0.0; RACKS];
         for _ in 0..MEASURED_BATCHES {
             for replicas in self.place_batch(BATCH_CHUNKS) {
@@ -371,8 +373,8 @@ impl ClusterModel {
         }
         let count: f64 = received[added.clone()].iter().sum();
         let average: f64 = averages[added].iter().sum();
-        // The lower limit shows that free space matters, so that the cap had something to hold back. It is
-        // more than four standard deviations below the expected 1.8 times the average.
+        // The lower limit shows that free space matters, so that the cap had something to hold
+        // back. It is more than four standard deviations below the expected 1.8 times the average.
         assert!(
             (1.25 * average..=count_limit(2.0 * average)).contains(&count),
             "the new nodes got {count} replicas, and the average for their disks is {average}"
@@ -450,7 +452,8 @@ impl ClusterModel {
         victims
     }
 
-    /// Fails two disks that have a chunk in common, so that it is endangered, and repairs their chunks.
+    /// Fails two disks that have a chunk in common, so that it is endangered, and repairs their
+    /// chunks.
     fn lose_two_disks(&mut self) -> Vec<(NodeId, DiskContents)> {
         let stored = self.stored_chunks();
         let common = stored[self.rng.random_range(0..stored.len())];
@@ -480,8 +483,8 @@ impl ClusterModel {
         self.update(id, |node| node.disks.push(disk));
     }
 
-    /// Writes chunks and loses disks while all racks but one are in maintenance, so that replicas have to
-    /// share a rack. Afterwards, half of the disks are replaced and half return intact.
+    /// Writes chunks and loses disks while all racks but one are in maintenance, so that replicas
+    /// have to share a rack. Afterwards, half of the disks are replaced and half return intact.
     ///
     /// Returns the number of returned replicas that displaced one that repair had added.
     fn lose_and_regain_disks(&mut self) -> usize {
@@ -577,8 +580,8 @@ impl ClusterModel {
         });
     }
 
-    /// Moves misplaced chunks until the audit finds none. That ends, because each move must raise the
-    /// fault tolerance of its chunk.
+    /// Moves misplaced chunks until the audit finds none. That ends, because each move must raise
+    /// the fault tolerance of its chunk.
     fn spread(&mut self) {
         let mut usage = self.usage();
         let mut misplaced = self.stored_chunks();
@@ -595,8 +598,9 @@ impl ClusterModel {
         }
     }
 
-    /// Returns for each node in service by how many chunks it is outside the tolerance; negative if it is
-    /// within. The tolerance is a tenth of the mean utilization, or one chunk on the smallest node.
+    /// Returns for each node in service by how many chunks it is outside the tolerance; negative if
+    /// it is within. The tolerance is a tenth of the mean utilization, or one chunk on the smallest
+    /// node.
     fn imbalances(&self) -> Vec<f64> {
         let (capacity, used) = self.totals();
         let mean = used as f64 / capacity as f64;
@@ -610,7 +614,8 @@ impl ClusterModel {
         imbalances.collect()
     }
 
-    /// Returns the first chunk on `from` for which the rebalance planner has a target, and that target.
+    /// Returns the first chunk on `from` for which the rebalance planner has a target, and that
+    /// target.
     fn balancing_move(&self, from: NodeId, usage: &ClusterUsage) -> Option<(usize, NodeId)> {
         self.node(from).chunks().into_iter().find_map(|chunk| {
             let to = destination(
@@ -625,8 +630,8 @@ impl ClusterModel {
         })
     }
 
-    /// Moves replicas until the rebalance planner finds all nodes balanced. Each move must bring a node
-    /// that is outside the tolerance one chunk closer to it, which bounds their number.
+    /// Moves replicas until the rebalance planner finds all nodes balanced. Each move must bring a
+    /// node that is outside the tolerance one chunk closer to it, which bounds their number.
     fn balance(&mut self) {
         let imbalances = self.imbalances().into_iter();
         let moves_max: usize = imbalances
@@ -644,7 +649,8 @@ impl ClusterModel {
                         moves += 1;
                         assert!(moves <= moves_max, "more than {moves_max} moves");
                     }
-                    // The remaining sources are emptier, and asking for each of their chunks takes long.
+                    // The remaining sources are emptier, and asking for each of their chunks takes
+                    // long.
                     None if moves > earlier_moves => break,
                     None => {}
                 }

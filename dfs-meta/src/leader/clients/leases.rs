@@ -478,7 +478,8 @@ impl LeaseManager {
             .await;
     }
 
-    /// Calls `poll` after every acknowledgment and at the time that it returns, until it returns `None`.
+    /// Calls `poll` after every acknowledgment and at the time that it returns, until it returns
+    /// `None`.
     async fn wait_until(
         &self,
         mut poll: impl FnMut(&mut LeaseTable, Duration) -> Option<Duration>,

@@ -259,8 +259,9 @@ impl ReservationManager {
     /// Proposes a *barrier*: an empty command that settles the earlier proposals whose outcome is
     /// unknown.
     ///
-    /// Mutations and empty commands are applied in the order in which they were queued. Once an empty
-    /// command is applied, every earlier mutation has therefore been applied too, or never will be.
+    /// Mutations and empty commands are applied in the order in which they were queued. Once an
+    /// empty command is applied, every earlier mutation has therefore been applied too, or never
+    /// will be.
     async fn propose_barrier(&self, barrier: ProposalBarrier) -> Result<(), RpcError> {
         let command = Command::RecordEvents(v1::LogEvents::default());
         self.term.apply(command).await?;

@@ -36,8 +36,8 @@ use crate::leader::{
     term::LeaderTerm,
 };
 
-/// Maximum number of ledger entries over all sessions of a restricted credential. A grant has one for
-/// each limit that applies to it, and an entry takes about 150 bytes.
+/// Maximum number of ledger entries over all sessions of a restricted credential. A grant has one
+/// for each limit that applies to it, and an entry takes about 150 bytes.
 const LEDGER_ENTRIES_MAX: usize = 1 << 16;
 
 /// A session's report on its space, together with the limits of its credential. The report has one

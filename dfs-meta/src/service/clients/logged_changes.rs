@@ -163,7 +163,8 @@ pub(crate) fn fail_denied_changes(
     }
 }
 
-/// The directories of each change of a batch, which the leader needs after it has proposed the batch.
+/// The directories of each change of a batch, which the leader needs after it has proposed the
+/// batch.
 pub(crate) struct BatchDirectories(Vec<ChangeDirectories>);
 
 struct ChangeDirectories {

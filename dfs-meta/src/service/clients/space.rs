@@ -38,8 +38,8 @@ use crate::{
     },
 };
 
-/// Time for which a mutation waits for sessions to return grants, before its client is told to retry.
-/// Clients report on scarce space every second.
+/// Time for which a mutation waits for sessions to return grants, before its client is told to
+/// retry. Clients report on scarce space every second.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Interval at which a waiting mutation is checked again.

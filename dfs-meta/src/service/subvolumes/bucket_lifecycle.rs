@@ -1,13 +1,14 @@
 //! `BucketLifecycle`: the expiry policies that the S3 lifecycle rules of a bucket set.
 //!
-//! A rule is an [`Expiry::Rule`] on the subvolume at its directory. A replacement repeatedly compares the
-//! state with the request and applies one change, so a retry continues where an earlier attempt has stopped,
-//! and an unchanged configuration changes nothing. No rule changes until all new subvolumes are converted.
+//! A rule is an [`Expiry::Rule`] on the subvolume at its directory. A replacement repeatedly
+//! compares the state with the request and applies one change, so a retry continues where an
+//! earlier attempt has stopped, and an unchanged configuration changes nothing. No rule changes
+//! until all new subvolumes are converted.
 //!
-//! This is the only way for a client to create subvolumes, so their number and the rate of changes are limited.
-//! The bucket itself becomes a subvolume first. Removing a tree and creating a subvolume walk up from every
-//! subvolume of the same level, so a tenant could otherwise make them fail for others, by moving the directory
-//! of a rule to the bottom of a very deep tree.
+//! This is the only way for a client to create subvolumes, so their number and the rate of changes
+//! are limited. The bucket itself becomes a subvolume first. Removing a tree and creating a
+//! subvolume walk up from every subvolume of the same level, so a tenant could otherwise make them
+//! fail for others, by moving the directory of a rule to the bottom of a very deep tree.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -41,14 +42,16 @@ use crate::{
 
 /// Maximum number of directories with a rule in one bucket.
 const RULES_MAX: usize = 50;
-/// Maximum number of subvolumes that the rules of one bucket have created. During a replacement, those of the
-/// old and of the new rules exist together, in that of the bucket. A restricted credential has at most one bucket in its scope.
+/// Maximum number of subvolumes that the rules of one bucket have created. During a replacement,
+/// those of the old and of the new rules exist together, in that of the bucket. A restricted
+/// credential has at most one bucket in its scope.
 const BUCKET_SUBVOLUMES_MAX: usize = 2 * RULES_MAX + 1;
 /// The same for all buckets: an eighth of the subvolumes that a cluster can have.
 const RULE_SUBVOLUMES_MAX: usize = 2048;
 /// Maximum number of names in a prefix. It also bounds the search for the bucket of a subvolume.
 const PREFIX_DEPTH_MAX: usize = 32;
-/// The unit of rules in S3. With a shorter time, the leader would traverse the directory all the time.
+/// The unit of rules in S3. With a shorter time, the leader would traverse the directory all the
+/// time.
 const AFTER_MIN_S: u32 = 24 * 3600;
 /// Creating or removing a subvolume recalls all exclusive leases. A bucket
 /// therefore gets one change per interval, and can save up enough to replace all of its rules.
@@ -58,8 +61,8 @@ const CHANGE_BURST: u32 = 256;
 /// Seconds until files expire, by prefix.
 type RuleMap = BTreeMap<String, u32>;
 
-/// Serializes the replacements of each bucket, and limits the rate of their changes. Each lock protects the
-/// [`TokenBucket`] of one S3 bucket, in which a token is a change.
+/// Serializes the replacements of each bucket, and limits the rate of their changes. Each lock
+/// protects the [`TokenBucket`] of one S3 bucket, in which a token is a change.
 #[derive(Default)]
 pub(crate) struct BucketLocks(Mutex<BTreeMap<InodeId, Arc<tokio::sync::Mutex<TokenBucket>>>>);
 
@@ -125,8 +128,8 @@ pub(crate) async fn handle_bucket_lifecycle(
         && error.code != ErrorCode::NotFound
         && let Ok(Ok(current)) = read_budget::read(service, caller, read_rules).await
     {
-        // The caller will not repeat the request, so remove the subvolumes that were created for it. If that
-        // fails, the next replacement removes them.
+        // The caller will not repeat the request, so remove the subvolumes that were created for
+        // it. If that fails, the next replacement removes them.
         if let Err(error) = replace(service, caller, name, &current, &mut guard).await {
             tracing::debug!(bucket = name, %error, "cannot remove the subvolumes of refused rules");
         }
@@ -134,7 +137,8 @@ pub(crate) async fn handle_bucket_lifecycle(
     result
 }
 
-/// A rule deletes files whatever their permissions are, so it needs the rights that `RemoveTree` needs.
+/// A rule deletes files whatever their permissions are, so it needs the rights that `RemoveTree`
+/// needs.
 fn check_scope(caller: &Caller, bucket: &str) -> Result<(), RpcError> {
     if !is_directory_name(bucket) {
         return Err(invalid("the name of the bucket is invalid"));
@@ -152,7 +156,8 @@ fn is_directory_name(name: &str) -> bool {
     name::check(name.as_bytes()).is_ok() && name.as_bytes() != SNAPSHOT_DIRECTORY
 }
 
-/// Checks that the rules `wanted` are valid and would have an effect, and returns the inode of the bucket.
+/// Checks that the rules `wanted` are valid and would have an effect, and returns the inode of the
+/// bucket.
 fn check_replacement(state: &MetaState, name: &str, wanted: &RuleMap) -> Result<InodeId, RpcError> {
     if wanted.len() > RULES_MAX {
         let message = format!("a bucket can have enabled rules for at most {RULES_MAX} prefixes");
@@ -320,8 +325,9 @@ impl<'a> BucketView<'a> {
             .collect()
     }
 
-    /// Returns the subvolumes that have a rule or were created for one, with their prefixes. They are found by
-    /// their present place, because a mount can rename a directory. A rule has no effect in a mirror's target.
+    /// Returns the subvolumes that have a rule or were created for one, with their prefixes. They
+    /// are found by their present place, because a mount can rename a directory. A rule has no
+    /// effect in a mirror's target.
     fn managed_subvolumes(&self) -> impl Iterator<Item = (String, &'a Subvolume)> {
         let all = self.namespace.subvolumes().iter();
         all.filter(|subvolume| subvolume.rule_bucket.is_some() || rule_of(subvolume).is_some())
@@ -348,8 +354,8 @@ impl<'a> BucketView<'a> {
         subvolume.filter(|subvolume| subvolume.root == dir)
     }
 
-    /// Returns the directory of `prefix` if it exists, and fails if it cannot have a rule. Symbolic links are
-    /// not followed, because they could lead out of the bucket.
+    /// Returns the directory of `prefix` if it exists, and fails if it cannot have a rule. Symbolic
+    /// links are not followed, because they could lead out of the bucket.
     fn resolve(&self, prefix: &str) -> Result<Option<InodeId>, RpcError> {
         let mut dir = self.ino;
         for name in prefix.split_terminator('/') {
@@ -385,7 +391,8 @@ impl<'a> BucketView<'a> {
             let message = "the directory of a rule does not exist";
             return Err(RpcError::new(ErrorCode::NotFound, message));
         }
-        // Clearing a subvolume that the state machine keeps would change nothing, and be repeated without end.
+        // Clearing a subvolume that the state machine keeps would change nothing, and be repeated
+        // without end.
         let is_needed = |subvolume: &Subvolume| {
             let all = self.namespace.subvolumes();
             let is_own = subvolume.root == self.ino;
@@ -431,7 +438,8 @@ impl<'a> BucketView<'a> {
         dir: InodeId,
     ) -> Result<ReplacementStep, RpcError> {
         let all = || self.namespace.subvolumes().iter();
-        // Adjacent levels cannot be converted together. One conversion per bucket also bounds its share.
+        // Adjacent levels cannot be converted together. One conversion per bucket also bounds its
+        // share.
         let converting = all().find(|other| {
             other.is_converting()
                 && (other.root == InodeId::ROOT || self.prefix_of(other.root).is_some())

@@ -1,4 +1,5 @@
-//! Hostile clients with valid credentials: for the subtree `/a`, for another user, and for reading only.
+//! Hostile clients with valid credentials: for the subtree `/a`, for another user, and for reading
+//! only.
 
 use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
@@ -389,8 +390,8 @@ struct Victim {
     holder: u64,
     /// Has a quota, of which the victim has a grant.
     subvolume: u32,
-    /// Inodes in or below a private directory of Bob. The first one is a directory, and the second one a
-    /// locked file.
+    /// Inodes in or below a private directory of Bob. The first one is a directory, and the second
+    /// one a locked file.
     private: Vec<Target>,
     /// Numbers that have no name. The first one is reserved.
     unnamed: Vec<Target>,
@@ -551,8 +552,8 @@ struct Transcript {
 }
 
 impl Transcript {
-    /// Checks the whole result for secrets, and describes the `stable` part of a response, which must not
-    /// depend on time or on earlier requests.
+    /// Checks the whole result for secrets, and describes the `stable` part of a response, which
+    /// must not depend on time or on earlier requests.
     fn describe<T: Debug, S: Debug>(
         &self,
         result: Result<Response<T>, Status>,
@@ -906,8 +907,8 @@ impl Attacker {
             "CredentialService/Join"
             | "CredentialService/CheckJoin"
             | "CredentialService/Refresh" => {}
-            // A storage node knows neither files nor scopes. It requires a capability, which the leader
-            // issues only in response to the RPCs above.
+            // A storage node knows neither files nor scopes. It requires a capability, which the
+            // leader issues only in response to the RPCs above.
             "StorageService/PutChunk"
             | "StorageService/QueueUpload"
             | "StorageService/GetChunk"
@@ -1101,8 +1102,9 @@ fn batch(writer: u64, op: Op, dirs: &[u64], new_ino: u64) -> Op {
     })
 }
 
-/// Sends every RPC of the table for each target of each group. No request may change anything of the victim.
-/// If a group has a model, the responses for its targets must equal those for the model.
+/// Sends every RPC of the table for each target of each group. No request may change anything of
+/// the victim. If a group has a model, the responses for its targets must equal those for the
+/// model.
 async fn attack(
     cluster: &TestCluster,
     victim: &Victim,
@@ -1193,8 +1195,9 @@ async fn refusal_of_any_rpc_changes_and_reveals_nothing() {
     };
     let attacker = open("a foreign user", as_alice).await;
     let missing_name = Target::missing("/b/missing");
-    // A process may have opened a file before its directory became private, and must not be told that the
-    // file was deleted. All numbers that are in use there thus fail like this one, and not like a free one.
+    // A process may have opened a file before its directory became private, and must not be told
+    // that the file was deleted. All numbers that are in use there thus fail like this one, and not
+    // like a free one.
     let blocked = Target {
         ino: victim.unused_directory,
         ..missing_name

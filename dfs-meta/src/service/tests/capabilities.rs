@@ -74,7 +74,8 @@ async fn client_uses_only_chunks_that_it_wrote_or_may_read() {
     let response = client.meta.get_layout(request).await.expect("readable");
     let layout = response.into_inner().layout.expect("a layout");
     let granted = Capability::from_wire(&layout.chunks[0].capability);
-    // The second request is a retry, which gets the cached result although its capability has expired.
+    // The second request is a retry, which gets the cached result although its capability has
+    // expired.
     for capability in [granted, expired] {
         let op = commit(&[with_capability(copy.clone(), capability)]);
         let response = client.send(10, op).await.expect("commits");

@@ -58,7 +58,8 @@ pub(super) fn fast_settings() -> LeaderSettings {
     }
 }
 
-/// The default settings, except that nodes which send no heartbeats stay alive however long a test takes.
+/// The default settings, except that nodes which send no heartbeats stay alive however long a test
+/// takes.
 pub(super) fn no_failure_detection() -> LeaderSettings {
     LeaderSettings {
         suspect: Duration::from_secs(3600),
@@ -416,7 +417,8 @@ impl TestClient {
         }
     }
 
-    /// Sends a mutation. Chunks without a capability get the receipt that a storage node would issue.
+    /// Sends a mutation. Chunks without a capability get the receipt that a storage node would
+    /// issue.
     pub(super) async fn send(
         &mut self,
         seq: u64,

@@ -170,7 +170,8 @@ impl Fixture {
             .collect()
     }
 
-    /// Renews the session meanwhile, because a pass of expiry waits for the open files of every client.
+    /// Renews the session meanwhile, because a pass of expiry waits for the open files of every
+    /// client.
     async fn wait_until(&mut self, what: &str, condition: impl Fn(&MetaState) -> bool) {
         let waiting = async {
             while !self.cluster.raft().read_local(&condition) {
@@ -237,7 +238,8 @@ async fn expiry_spares_open_files_and_directories_in_use() {
     fixture.cluster.stop().await;
 }
 
-/// A client reports a file only with the next renewal of its session, which may come after the removal.
+/// A client reports a file only with the next renewal of its session, which may come after the
+/// removal.
 #[tokio::test]
 async fn file_that_is_opened_after_the_last_report_does_not_expire() {
     let mut fixture = Fixture::start().await;
@@ -256,7 +258,8 @@ async fn file_that_is_opened_after_the_last_report_does_not_expire() {
     };
     fixture.set_policy(request).await.expect("sets the policy");
 
-    // The client has reported no open file so far. It opens one from its cache just before the recall arrives.
+    // The client has reported no open file so far. It opens one from its cache just before the
+    // recall arrives.
     let recalled = async {
         loop {
             fixture.client.renew(true, &[], &[]).await;

@@ -1,4 +1,5 @@
-//! A hostile client beside an honest one: what it claims and what it may not use cost the other nothing.
+//! A hostile client beside an honest one: what it claims and what it may not use cost the other
+//! nothing.
 
 use std::time::Duration;
 
@@ -163,7 +164,8 @@ async fn pin_counts_only_for_a_file_that_the_client_could_have_opened() {
     for (ino, parent, mode) in files {
         fixture.create(ino, parent, mode).await;
     }
-    // A client reports a pin only once, so the one that has become valid must not have been forgotten.
+    // A client reports a pin only once, so the one that has become valid must not have been
+    // forgotten.
     alice.renew(false, &[], &[]).await;
     assert_eq!(pinned(&fixture, &alice).await, [true, true, false, false]);
     alice.renew(true, &pins, &[]).await;
@@ -203,7 +205,8 @@ async fn ask_for_quota(client: &mut TestClient, subvolume: u32) {
     client.meta.renew_session(request).await.expect("renews");
 }
 
-/// Asks for `wanted` bytes of the cluster's space in addition to `used`. Returns whether they are granted.
+/// Asks for `wanted` bytes of the cluster's space in addition to `used`. Returns whether they are
+/// granted.
 async fn ask_for_storage(client: &mut TestClient, used: u64, wanted: u64) -> bool {
     let account = v1::SpaceAccount {
         kind: v1::SpaceKind::Storage.into(),
@@ -363,7 +366,8 @@ async fn unnamed_file(client: &mut TestClient, parent: InodeId) -> FileCommit {
     new_file(ino, parent, b"", NewLink::None)
 }
 
-/// Commits `file` with `count` new chunks of the full size, of each of which it uses `length` bytes.
+/// Commits `file` with `count` new chunks of the full size, of each of which it uses `length`
+/// bytes.
 async fn write_chunks(client: &mut TestClient, file: FileCommit, count: u32, length: u32) {
     let ino = file.ino;
     let ids = (0..count).map(|_| ChunkId::derive(UploadId::generate(ino), 0, 0));

@@ -238,7 +238,8 @@ impl DevCluster {
         let path = self.dir.join(SPEC_FILE);
         atomic_file::write_file(&path, format!("{spec}\n").as_bytes())
             .map_err(failed("write", &path))?;
-        // The token precedes the console, so that the URL is known even while the console is stopped.
+        // The token precedes the console, so that the URL is known even while the console is
+        // stopped.
         let token_file = self.dir.join(CONSOLE_TOKEN_FILE);
         if self.spec.console && !token_file.exists() {
             let token = hex::encode(rand::random::<[u8; 32]>());
@@ -434,8 +435,8 @@ impl DevCluster {
         names.any(|name| self.find(name).is_some())
     }
 
-    /// Sends `signal` to the processes of `name`. After SIGKILL, waits until each one is gone, so that
-    /// the supervisor of a mount cannot restart the serving process.
+    /// Sends `signal` to the processes of `name`. After SIGKILL, waits until each one is gone, so
+    /// that the supervisor of a mount cannot restart the serving process.
     pub(super) fn signal(&self, name: ProcessName, signal: Signal) -> Result<(), CliError> {
         for process in self.find_all(name) {
             send(name, &process, signal)?;

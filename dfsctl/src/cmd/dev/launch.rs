@@ -29,7 +29,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes from the end of the log to show when a process failed.
 const TAIL_BYTES: u64 = 4 << 10;
 
-/// Starts or resumes the processes `names`, which are in start order, and waits until they are ready.
+/// Starts or resumes the processes `names`, which are in start order, and waits until they are
+/// ready.
 ///
 /// # Errors
 /// A process has failed or is not ready within `timeout`. All processes that this call has started
@@ -156,8 +157,8 @@ impl Launcher<'_> {
     fn wait_until_ready(&mut self, name: ProcessName) -> Result<(), CliError> {
         loop {
             let obstacle = self.obstacle(name)?;
-            // A process that is about to exit, for example because its node was removed, may respond
-            // first.
+            // A process that is about to exit, for example because its node was removed, may
+            // respond first.
             let exited = self
                 .started
                 .iter_mut()
@@ -178,8 +179,8 @@ impl Launcher<'_> {
         }
     }
 
-    /// Returns why the process is not ready, or `None` if it is. While no leader can be elected, a node
-    /// only needs to respond.
+    /// Returns why the process is not ready, or `None` if it is. While no leader can be elected, a
+    /// node only needs to respond.
     fn obstacle(&self, name: ProcessName) -> Result<Option<&'static str>, CliError> {
         let address = self.cluster.spec().address(name);
         let responds = match name {

@@ -171,8 +171,8 @@ pub(super) struct ClusterSpec {
     pub(super) mount: Option<String>,
     pub(super) console: bool,
     pub(super) s3: bool,
-    /// Port by process name, from the first start of the process. The port of a metadata node is part
-    /// of the Raft membership and therefore never changes.
+    /// Port by process name, from the first start of the process. The port of a metadata node is
+    /// part of the Raft membership and therefore never changes.
     pub(super) ports: BTreeMap<String, u16>,
     pub(super) meta_options: ServerOptions,
     pub(super) storage_options: ServerOptions,
@@ -227,8 +227,8 @@ impl ClusterSpec {
         Ok(spec)
     }
 
-    /// Applies the options that are given. Returns whether running processes would need a restart to
-    /// use them.
+    /// Applies the options that are given. Returns whether running processes would need a restart
+    /// to use them.
     ///
     /// # Errors
     /// The options contradict the existing cluster, or the mount point is unusable.
@@ -314,7 +314,8 @@ impl ClusterSpec {
         (1..=self.meta_nodes).map(ProcessName::Meta)
     }
 
-    /// The address of a node, the console or the gateway, or the mount point. Empty if there is none yet.
+    /// The address of a node, the console or the gateway, or the mount point. Empty if there is
+    /// none yet.
     pub(super) fn address(&self, name: ProcessName) -> String {
         let address = match name {
             ProcessName::Mount => self.mount.clone(),

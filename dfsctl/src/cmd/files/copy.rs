@@ -1,10 +1,12 @@
 //! Commands on whole files: `upload`, `download`, `list` and `delete`.
 //!
-//! JSON: `upload` and `download` print `{path, size, ino, mtime_ns}`; `upload` adds `{reused_chunks,
-//! reused_bytes, sent_chunks, sent_bytes, warnings}`. With `-r`, both print `{path, files, bytes,
-//! unchanged_files, directories, symlinks, failed, errors: [{path, code, message}]}`, where `errors`
-//! has at most 1000 elements. `list` prints an array of `{path, size, ino, mtime_ns}` with one
-//! element per line; `delete` prints `{deleted: [{path}]}`. The id of a file is `ino`.
+//! JSON: `upload` and `download` print `{path, size, ino, mtime_ns}`; `upload` adds
+//! `{reused_chunks, reused_bytes, sent_chunks, sent_bytes,
+//! warnings}`. With `-r`, both print `{path, files, bytes, unchanged_files, directories, symlinks,
+//! failed, errors: [{path, code,
+//! message}]}`, where `errors` has at most 1000 elements. `list` prints an array of `{path, size,
+//! ino, mtime_ns}` with one element per line; `delete` prints `{deleted:
+//! [{path}]}`. The id of a file is `ino`.
 
 mod tree;
 

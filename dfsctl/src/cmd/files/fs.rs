@@ -88,7 +88,8 @@ pub(crate) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError>
     })
 }
 
-/// If an operation on an entry of `parent` has failed because of `parent`, returns that as the error.
+/// If an operation on an entry of `parent` has failed because of `parent`, returns that as the
+/// error.
 pub(super) async fn check_parent<T>(
     dfs: &Connection,
     parent: &[u8],

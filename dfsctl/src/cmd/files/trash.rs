@@ -2,10 +2,10 @@
 //! retention`.
 //!
 //! JSON: `list` prints an array of [`TrashEntryView`], sorted by path and then oldest first.
-//! `restore` prints `{restored, skipped: [{path, path_hex?, code, message}]}`, where `restored` lists
-//! the entries with their new paths. `empty` prints `{files, bytes, trees}`; `retention` prints
-//! `{retention_ms, files, evicted: {files, bytes, trees}}`. A removed tree counts as one file of 0
-//! bytes.
+//! `restore` prints `{restored, skipped: [{path, path_hex?, code, message}]}`, where `restored`
+//! lists the entries with their new paths. `empty` prints `{files, bytes, trees}`; `retention`
+//! prints `{retention_ms, files, evicted: {files, bytes, trees}}`. A removed tree counts as one
+//! file of 0 bytes.
 
 use std::{
     collections::BTreeMap,
@@ -227,7 +227,8 @@ impl TrashSelection {
 /// `dfsctl trash restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// Original path (restores its newest entry), or an id from `trash list`; write ./7 for a file named 7
+    /// Original path (restores its newest entry), or an id from `trash list`; write ./7 for a file
+    /// named 7
     #[arg(value_name = "WHAT")]
     pub what: OsString,
     /// Where to restore it [default: the original path]
@@ -650,10 +651,10 @@ async fn confirm_restore(
     .await
 }
 
-/// Restores the newest selected entry of every path below a directory. Only entries that the preview
-/// has counted are restored, not those that arrive during the prompt. A file is skipped and reported
-/// if its path is in use, or if it cannot be restored, for example because one of its parent
-/// directories is now a file.
+/// Restores the newest selected entry of every path below a directory. Only entries that the
+/// preview has counted are restored, not those that arrive during the prompt. A file is skipped and
+/// reported if its path is in use, or if it cannot be restored, for example because one of its
+/// parent directories is now a file.
 async fn restore_below(
     out: Output,
     dfs: &Connection,

@@ -4,12 +4,12 @@
 //! each test on several threads, `data` generates and verifies file content, `histogram` collects
 //! latencies, and `report` formats the results.
 //!
-//! JSON: `{path, file_system, threads, duration_ms, tests, trash}`. `file_system` is `dfs`, `tmpfs`
-//! or `other`. `trash` is `null` unless the removed files remain in the dfs trash, and then the path
-//! to pass to `dfsctl trash empty`. A test is `{name, operations, bytes, entries, elapsed_s,
-//! operations_per_s, bytes_per_s, p50_latency_us, p99_latency_us, max_latency_us, cached_bytes,
-//! short_circuit_bytes}`. The last two are `null` except for reads from a dfs mount whose control
-//! socket is accessible.
+//! JSON: `{path, file_system, threads, duration_ms, tests,
+//! trash}`. `file_system` is `dfs`, `tmpfs` or `other`. `trash` is `null` unless the removed files
+//! remain in the dfs trash, and then the path to pass to `dfsctl trash empty`. A test is `{name,
+//! operations, bytes, entries, elapsed_s, operations_per_s, bytes_per_s, p50_latency_us,
+//! p99_latency_us, max_latency_us, cached_bytes, short_circuit_bytes}`. The last two are `null`
+//! except for reads from a dfs mount whose control socket is accessible.
 
 mod data;
 mod histogram;
@@ -152,8 +152,8 @@ struct BenchOutcome {
     has_created_files: bool,
 }
 
-/// Runs `work` on a blocking thread. A signal sets `stop` and waits for the cleanup. A second signal
-/// abandons the cleanup, which may be blocked by an unresponsive file system.
+/// Runs `work` on a blocking thread. A signal sets `stop` and waits for the cleanup. A second
+/// signal abandons the cleanup, which may be blocked by an unresponsive file system.
 async fn run_interruptibly(
     work: impl FnOnce() -> BenchOutcome + Send + 'static,
     stop: &AtomicBool,

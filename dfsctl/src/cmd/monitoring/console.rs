@@ -193,8 +193,8 @@ async fn serve(context: &Context, args: &ConsoleArgs, dfs: &Connection) -> Resul
     }
 }
 
-/// Tells systemd, if it has started this process, that the console serves. `systemctl start` waits for
-/// that, and so fails if the configuration is invalid. Source: `sd_notify(3)`.
+/// Tells systemd, if it has started this process, that the console serves. `systemctl start` waits
+/// for that, and so fails if the configuration is invalid. Source: `sd_notify(3)`.
 fn notify_systemd() -> io::Result<()> {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
         return Ok(());

@@ -4,8 +4,8 @@
 //! check whose input is unavailable is reported as skipped. Every step has a timeout, mounts are
 //! queried only through their control sockets, and files below a dfs mount are never opened.
 //!
-//! JSON: `{status, checks: [{code, status, object, message, next_step}], bundle}`. `status` is `OK`,
-//! `SKIP`, `WARN` or `FAIL`; `next_step` and `bundle` can be `null`.
+//! JSON: `{status, checks: [{code, status, object, message, next_step}],
+//! bundle}`. `status` is `OK`, `SKIP`, `WARN` or `FAIL`; `next_step` and `bundle` can be `null`.
 
 mod bundle;
 mod cluster;

@@ -1,14 +1,14 @@
 //! `explain`: diagnoses why a file is slow or unavailable, and suggests what to do.
 //!
-//! JSON: `{path, ino, kind, size, allocated_bytes, nlink, verdict, reasons, advice, extents, chunks,
-//! users: [{client, session_id, writing}], trash: [TRASH_ENTRY], nodes:
-//! [{node, class, state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable,
-//! findings: [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout:
-//! [{offset, length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For
-//! a chunk id, the output is the same object as in `repair queue`. A trash entry is a
-//! [`TrashEntryView`]. `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
-//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's policy, and
-//! `under_protected_bytes` the part of it that has less redundancy until then.
+//! JSON: `{path, ino, kind, size, allocated_bytes, nlink, verdict, reasons, advice, extents,
+//! chunks, users: [{client, session_id, writing}], trash: [TRASH_ENTRY], nodes: [{node, class,
+//! state, last_seen_ms, replicas, response_ms, read_ms, verified_ns}], unreachable, findings:
+//! [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout: [{offset,
+//! length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For a chunk
+//! id, the output is the same object as in `repair queue`. A trash entry is a [`TrashEntryView`].
+//! `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
+//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's
+//! policy, and `under_protected_bytes` the part of it that has less redundancy until then.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the

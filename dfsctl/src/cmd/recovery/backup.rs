@@ -1,9 +1,10 @@
 //! Backups of directories to a repository, and their restores.
 //!
-//! JSON: `create` prints `{id, names, bytes}`, `list` an array of `{id, path, taken_ns, inodes, bytes,
-//! added_bytes, damaged}`, `status` and `schedule` an array of [`MirrorView`]s, `verify` prints `{backups, bytes,
-//! problems}`, `prune` prints `{deleted, freed_bytes, stored_bytes}`, and `restore` prints `{id, names,
-//! bytes}`.
+//! JSON: `create` prints `{id, names, bytes}`, `list` an array of `{id, path, taken_ns, inodes,
+//! bytes, added_bytes,
+//! damaged}`, `status` and `schedule` an array of [`MirrorView`]s, `verify` prints `{backups,
+//! bytes, problems}`, `prune` prints `{deleted, freed_bytes,
+//! stored_bytes}`, and `restore` prints `{id, names, bytes}`.
 
 mod restore;
 
@@ -64,15 +65,16 @@ pub struct BackupArgs {
 pub enum BackupCommand {
     /// Back up a directory now
     ///
-    /// Creates the repository and its key file if neither exists. The directory keeps the snapshot of
-    /// its last backup, so that the next one uploads only the changes.
+    /// Creates the repository and its key file if neither exists. The directory keeps the snapshot
+    /// of its last backup, so that the next one uploads only the changes.
     #[command(after_help = examples!["dfsctl backup create /data --to file:///mnt/usb/data --key data.key"])]
     Create(CreateArgs),
     /// Let `dfsctl worker` back up a directory regularly
     ///
-    /// The cluster stores the key and the AWS_ variables for the worker, where administrators can read
-    /// them. For an existing schedule, the command replaces the settings. With --keep, it also keeps 24
-    /// hourly, 7 daily and 4 weekly backups. These numbers and --verify-within stay until they are given again.
+    /// The cluster stores the key and the AWS_ variables for the worker, where administrators can
+    /// read them. For an existing schedule, the command replaces the settings. With --keep, it also
+    /// keeps 24 hourly, 7 daily and 4 weekly backups. These numbers and --verify-within stay until
+    /// they are given again.
     #[command(after_help = examples!["dfsctl backup schedule /data --to s3://backups/data --key data.key --keep 30"])]
     Schedule(ScheduleArgs),
     /// Show the directories that are backed up, with their schedules and errors
@@ -93,7 +95,8 @@ pub enum BackupCommand {
     List(RepositoryArgs),
     /// Read and authenticate the backups in a repository
     ///
-    /// It needs no cluster. If it finds damage and can reach the cluster, health shows the damage at once.
+    /// It needs no cluster. If it finds damage and can reach the cluster, health shows the damage
+    /// at once.
     #[command(after_help = examples!["dfsctl backup verify s3://backups/data --key data.key"])]
     Verify(VerifyArgs),
     /// Delete backups, and the data that only they need

@@ -1,8 +1,8 @@
 //! Mirrors to and from other clusters, and the worker that runs them.
 //!
-//! JSON: `list` and `status` print an array of [`MirrorView`]s, as do `create`, `pause` and `resume`
-//! for their directory. `token` and `reverse` print `{token}`, `sync` prints `{names, bytes}`, and
-//! `verify` prints `{snapshot, names, bytes, mismatches}`.
+//! JSON: `list` and `status` print an array of [`MirrorView`]s, as do `create`, `pause` and
+//! `resume` for their directory. `token` and `reverse` print `{token}`, `sync` prints
+//! `{names, bytes}`, and `verify` prints `{snapshot, names, bytes, mismatches}`.
 
 use std::{ffi::OsString, time::Duration};
 
@@ -64,15 +64,15 @@ pub struct MirrorArgs {
 pub enum MirrorCommand {
     /// On the target: prepare an empty directory, and print a token for its source
     ///
-    /// The directory becomes read-only. The token is valid for 24 hours, and gives access to nothing
-    /// else. For an existing target, the command prints a new token. A new target keeps 24 hourly, 7 daily
-    /// and 4 weekly snapshots besides the latest ones, whatever its source sends.
+    /// The directory becomes read-only. The token is valid for 24 hours, and gives access to
+    /// nothing else. For an existing target, the command prints a new token. A new target keeps 24
+    /// hourly, 7 daily and 4 weekly snapshots besides the latest ones, whatever its source sends.
     #[command(after_help = examples!["dfsctl mirror token /data"])]
     Token(TargetArgs),
     /// On the source: mirror a directory to the target of a token
     ///
-    /// `dfsctl worker` runs the transfers. For an existing mirror, the command replaces the token and
-    /// the settings.
+    /// `dfsctl worker` runs the transfers. For an existing mirror, the command replaces the token
+    /// and the settings.
     #[command(after_help = examples!["dfsctl mirror create /data --to dfs1-... --every 5m"])]
     Create(CreateArgs),
     /// List the sources and targets in this cluster
@@ -147,7 +147,8 @@ pub struct TargetArgs {
     /// The target.
     #[command(flatten)]
     pub directory: PathArgs,
-    /// Number of latest snapshots to retain, and of minutes with their first one [default: unchanged, initially 60]
+    /// Number of latest snapshots to retain, and of minutes with their first one [default:
+    /// unchanged, initially 60]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub keep: Option<u32>,
     /// The older snapshots to retain.
@@ -381,7 +382,8 @@ async fn set_target(
     Ok(())
 }
 
-/// Refuses to make the source of a mirror read-only while its target is, which would leave no writable copy.
+/// Refuses to make the source of a mirror read-only while its target is, which would leave no
+/// writable copy.
 async fn ensure_other_side_is_not_target(
     dfs: &Connection,
     info: &SubvolumeView,
@@ -407,8 +409,9 @@ async fn ensure_other_side_is_not_target(
     ))
 }
 
-/// Refuses to mirror the target `info` onward to `remote` if no writable directory may be feeding it.
-/// The check of `reverse` does not suffice, because the other site may have been unreachable then.
+/// Refuses to mirror the target `info` onward to `remote` if no writable directory may be feeding
+/// it. The check of `reverse` does not suffice, because the other site may have been unreachable
+/// then.
 async fn ensure_mirror_is_not_circular(
     dfs: &Connection,
     info: &SubvolumeView,
@@ -429,8 +432,8 @@ async fn ensure_mirror_is_not_circular(
     ))
 }
 
-/// Revokes the tokens and credentials of mirrors to the directory. They are bound to its path, so a former
-/// source could otherwise send to the next target there.
+/// Revokes the tokens and credentials of mirrors to the directory. They are bound to its path, so a
+/// former source could otherwise send to the next target there.
 pub(super) async fn revoke_senders(dfs: &Connection, info: &SubvolumeView) -> Result<(), CliError> {
     let admin = dfs.admin();
     let is_sender = |role, scope: &Option<v1::AccessScope>| {

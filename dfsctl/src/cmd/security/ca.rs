@@ -1,9 +1,9 @@
 //! The certificate authority: `ca status`, `ca rotate` and `ca retire`.
 //!
-//! JSON: `status` prints an array of `{fingerprint, subject, expires_ns, pem}`, oldest first. `rotate`
-//! and `retire` print `{authority, retired, pending}`: the fingerprint of the newest authority,
-//! whether it is now the only one, and the credentials that have no certificate from it, as in
-//! `credential list`.
+//! JSON: `status` prints an array of `{fingerprint, subject, expires_ns, pem}`, oldest first.
+//! `rotate` and `retire` print `{authority, retired, pending}`: the fingerprint of the newest
+//! authority, whether it is now the only one, and the credentials that have no certificate from it,
+//! as in `credential list`.
 
 use std::{
     fs,
@@ -32,8 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time for which `ca rotate` keeps both authorities.
 ///
 /// The leader records a confirmation per credential, so the first process that renews confirms for
-/// all that share its file. For example, `dfsctl worker` uses the file of this command. Each running
-/// process learns of the new authority within 11 s, and its poll takes up to 3 s (`dfs_rpc::refresh`).
+/// all that share its file. For example, `dfsctl worker` uses the file of this command. Each
+/// running process learns of the new authority within 11 s, and its poll takes up to 3 s
+/// (`dfs_rpc::refresh`).
 const OVERLAP_MIN: Duration = Duration::from_secs(14);
 /// Minimum lifetime of a certificate. Processes poll for renewals every few seconds.
 const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);

@@ -312,8 +312,8 @@ fn revoke(context: &Context, selector: &str) -> Result<(), CliError> {
         .print(&json!({ "revoked": id.to_string() }), &[text])
 }
 
-/// Finds a credential by id or else by name. A machine that has joined again leaves credentials with
-/// the same name behind, so valid ones take precedence.
+/// Finds a credential by id or else by name. A machine that has joined again leaves credentials
+/// with the same name behind, so valid ones take precedence.
 fn select<'a>(all: &'a [CredentialInfo], selector: &str) -> Result<&'a Credential, CliError> {
     // A machine chooses its own name, and must not be able to shadow an id with it.
     let mut matches: Vec<&CredentialInfo> = all

@@ -143,8 +143,9 @@ fn create(context: &Context, args: &CreateKeyArgs) -> Result<(), CliError> {
     context.out.print(&info, &lines)
 }
 
-/// Keeps gateways from removing the directory of a key together with its last object, because the key
-/// could not create it again. They leave a directory alone if it has an attribute that is not theirs.
+/// Keeps gateways from removing the directory of a key together with its last object, because the
+/// key could not create it again. They leave a directory alone if it has an attribute that is not
+/// theirs.
 async fn keep_directory(dfs: &Connection, path: &SubtreePath) -> Result<(), CliError> {
     // Buckets are never removed implicitly.
     if path.as_str().matches('/').count() < 2 {

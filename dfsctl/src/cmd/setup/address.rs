@@ -58,8 +58,8 @@ impl NodeAddresses {
         Ok(Self { listen, advertise })
     }
 
-    /// Refuses an advertised address that looks as if other machines could use it, but leads to, or is
-    /// served on, only a loopback address. Blocks.
+    /// Refuses an advertised address that looks as if other machines could use it, but leads to, or
+    /// is served on, only a loopback address. Blocks.
     pub(super) fn check_not_loopback(&self) -> Result<(), CliError> {
         let Self { listen, advertise } = self;
         if is_loopback(advertise) {

@@ -24,8 +24,8 @@ const FREE_BYTES_MIN: u64 = 16 << 20;
 /// Directories that the system cleans at boot or periodically.
 const TEMPORARY_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/run"];
 
-/// What the servers create in a data directory, besides the identity file and the lock. See "On-disk
-/// layout" in `docs/metadata.md` and `docs/storage.md`.
+/// What the servers create in a data directory, besides the identity file and the lock. See
+/// "On-disk layout" in `docs/metadata.md` and `docs/storage.md`.
 const SERVER_ENTRIES: [&str; 10] = [
     "raft",
     "store",
@@ -254,8 +254,8 @@ impl<'a> DoomedDir<'a> {
         Ok(Self { path, _lock: lock })
     }
 
-    /// Deletes what servers have created. The identity file goes last: without it, a repeated command
-    /// would take the remaining files for somebody else's.
+    /// Deletes what servers have created. The identity file goes last: without it, a repeated
+    /// command would take the remaining files for somebody else's.
     pub(super) fn empty(self) -> Result<(), CliError> {
         let delete = || -> io::Result<()> {
             for entry in fs::read_dir(self.path)? {

@@ -174,7 +174,8 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     context.out.lines(&lines)
 }
 
-/// Removes the cluster that this command has created. It has no data, because nobody has its tokens.
+/// Removes the cluster that this command has created. It has no data, because nobody has its
+/// tokens.
 fn discard_cluster(
     service: &Service,
     config: &mut ServerConfig,

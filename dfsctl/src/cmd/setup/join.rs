@@ -282,7 +282,8 @@ fn write_quorum_note(status: &ClusterStatusResponse) -> Option<String> {
     })
 }
 
-/// Refuses options that differ from the configuration of a node that has data, which is never changed.
+/// Refuses options that differ from the configuration of a node that has data, which is never
+/// changed.
 fn check_unchanged(
     machine: &Machine,
     args: &JoinArgs,
@@ -380,8 +381,8 @@ fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliErro
     ))
 }
 
-/// Keeps the credentials that go with the data in `data_dir` from being replaced by mistake. Without
-/// a usable file there is nothing to lose, and the server itself checks the cluster id.
+/// Keeps the credentials that go with the data in `data_dir` from being replaced by mistake.
+/// Without a usable file there is nothing to lose, and the server itself checks the cluster id.
 fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Result<(), CliError> {
     if trusts_authority(file, token) != Some(false) {
         return Ok(());
@@ -421,8 +422,8 @@ fn joined_lines(credentials: &Credentials, file: &Path) -> Vec<String> {
 
 fn mount_command(credentials: &Credentials, file: &Path) -> String {
     let scope = credentials.credential().scope;
-    // `dfs` stands for the addresses in the credentials file, which follow the membership. The command may
-    // end up in fstab, where a list of addresses would go out of date.
+    // `dfs` stands for the addresses in the credentials file, which follow the membership. The
+    // command may end up in fstab, where a list of addresses would go out of date.
     let source = format!("dfs:{}", scope.path);
     let source = quote_path(source.as_ref());
     let read_only = if scope.read_only { "ro," } else { "" };

@@ -1,7 +1,7 @@
 //! Checks the name, the address, the firewalls and the clock of a machine before it joins.
 //!
-//! The server does not run yet, so this process listens on its port and greets every connection with
-//! random bytes. Whoever receives them at the advertised address has reached this machine.
+//! The server does not run yet, so this process listens on its port and greets every connection
+//! with random bytes. Whoever receives them at the advertised address has reached this machine.
 
 use std::{convert::Infallible, io, net::SocketAddr};
 
@@ -97,8 +97,8 @@ pub(super) fn check_first_node(context: &Context, config: &ServerConfig) -> Resu
         .map_err(|error| unreachable_here("this machine", &address, &error.to_string()))
 }
 
-/// Checks a machine, and the server that `config` describes, against the cluster of `token`. Returns
-/// the id of the cluster, or `None` if the cluster has refused to tell.
+/// Checks a machine, and the server that `config` describes, against the cluster of `token`.
+/// Returns the id of the cluster, or `None` if the cluster has refused to tell.
 pub(super) fn check_joining(
     context: &Context,
     token: &JoinToken,

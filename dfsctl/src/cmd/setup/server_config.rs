@@ -161,8 +161,8 @@ impl ServerConfig {
         Ok(())
     }
 
-    /// Applies `args`, and chooses the options that are still missing. `meta_addresses` is empty for
-    /// the first node.
+    /// Applies `args`, and chooses the options that are still missing. `meta_addresses` is empty
+    /// for the first node.
     ///
     /// # Errors
     /// An option is invalid, or the address of this machine cannot be detected.
@@ -196,7 +196,8 @@ impl ServerConfig {
         };
         let default_port = match self.role() {
             Role::Meta => ports::META,
-            // The first storage node has the default port, so `--advertise HOST` keeps the chosen one.
+            // The first storage node has the default port, so `--advertise HOST` keeps the chosen
+            // one.
             _ if self.instance.suffix().is_some() => self.listen_address().port(),
             _ => ports::STORAGE,
         };
@@ -287,8 +288,9 @@ impl ServerConfig {
         service.stop()
     }
 
-    /// Creates the data directories, and checks that they and the file can be written: by this process,
-    /// and by `service`. Empties the directories of a server that has never become a member.
+    /// Creates the data directories, and checks that they and the file can be written: by this
+    /// process, and by `service`. Empties the directories of a server that has never become a
+    /// member.
     ///
     /// # Errors
     /// A directory cannot be written, contains other files, or belongs to another server.
@@ -350,8 +352,8 @@ impl ServerConfig {
         Ok(())
     }
 
-    /// Undoes [`ServerConfig::save`] after the server has failed, so that the options of this attempt do
-    /// not become the defaults of the next. The server must be stopped.
+    /// Undoes [`ServerConfig::save`] after the server has failed, so that the options of this
+    /// attempt do not become the defaults of the next. The server must be stopped.
     pub(super) fn roll_back(&mut self) -> Result<(), CliError> {
         self.discard_abandoned_dirs()?;
         match self.stored.take() {

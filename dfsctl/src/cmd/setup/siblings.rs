@@ -1,7 +1,8 @@
 //! Fits a storage node in with the other storage nodes of its machine, one for each class.
 //!
-//! The leader knows that nodes share a machine only because they advertise the same host. With different
-//! hosts or racks, it would take them for independent and put two replicas of a chunk on the machine.
+//! The leader knows that nodes share a machine only because they advertise the same host. With
+//! different hosts or racks, it would take them for independent and put two replicas of a chunk on
+//! the machine.
 
 use std::{
     io,
@@ -18,8 +19,9 @@ use super::{NodeArgs, instance::ServerInstance, machine::Machine, server_config:
 pub(super) struct SiblingNodes(Vec<ServerConfig>);
 
 impl SiblingNodes {
-    /// Returns the configuration of the storage node that `class` selects, and the other nodes. That is
-    /// the first node, unless the class has a file of its own or the first node has joined without it.
+    /// Returns the configuration of the storage node that `class` selects, and the other nodes.
+    /// That is the first node, unless the class has a file of its own or the first node has joined
+    /// without it.
     ///
     /// # Errors
     /// A configuration file cannot be read.
@@ -44,11 +46,12 @@ impl SiblingNodes {
         Ok((ServerConfig::load(machine, selected)?, Self(siblings)))
     }
 
-    /// Gives a new node the host and the rack of its siblings, and a name and a port of its own, unless
-    /// `config` or `args` has these.
+    /// Gives a new node the host and the rack of its siblings, and a name and a port of its own,
+    /// unless `config` or `args` has these.
     ///
     /// # Errors
-    /// The node has no data directory. The default one is on the system disk, which is hardly of the class.
+    /// The node has no data directory. The default one is on the system disk, which is hardly of
+    /// the class.
     pub(super) fn set_defaults(
         &self,
         config: &mut ServerConfig,

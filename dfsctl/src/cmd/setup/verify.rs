@@ -122,9 +122,9 @@ fn check_voter(status: &ClusterStatusResponse, config: &ServerConfig) -> Result<
     }
 }
 
-/// Checks that every running storage node has sent a heartbeat within `elapsed`, the time for which the new
-/// node has been a voter. The response has told it of that voter. Otherwise the loss of the first machine right
-/// after the join would leave the storage nodes without any address to try.
+/// Checks that every running storage node has sent a heartbeat within `elapsed`, the time for which
+/// the new node has been a voter. The response has told it of that voter. Otherwise the loss of the
+/// first machine right after the join would leave the storage nodes without any address to try.
 fn check_announced(status: &ClusterStatusResponse, elapsed: Duration) -> Result<(), String> {
     let mut alive = status
         .nodes

@@ -1,5 +1,5 @@
-//! Storage classes: `class list`. `class set` and `class clear` are hidden aliases of `policy set` and `policy
-//! clear` with `--cluster`.
+//! Storage classes: `class list`. `class set` and `class clear` are hidden aliases of `policy set`
+//! and `policy clear` with `--cluster`.
 //!
 //! JSON: all print a [`ClassOverview`], except that `set --dry-run` prints a `LifecyclePreview`.
 

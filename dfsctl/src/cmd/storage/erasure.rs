@@ -1,9 +1,9 @@
-//! Erasure coding for the whole cluster: `erasure status`, and the preview of a change for `policy`. `erasure set` is
-//! a hidden alias of `policy set --cluster`.
+//! Erasure coding for the whole cluster: `erasure status`, and the preview of a change for
+//! `policy`. `erasure set` is a hidden alias of `policy set --cluster`.
 //!
 //! JSON: `{erasure, erasure_after_s, pending, bytes_per_s, stripes, data_bytes, parity_bytes,
-//! dead_bytes, replicated_bytes}`. `pending` is `null` once the conversion is complete. `set` prints an
-//! `ErasurePreview`.
+//! dead_bytes,
+//! replicated_bytes}`. `pending` is `null` once the conversion is complete. `set` prints an `ErasurePreview`.
 
 use clap::{Args, Subcommand};
 use dfs_admin_views::{connection::Connection, error::CliError};

@@ -336,8 +336,8 @@ impl FindingView {
         !self.missing.is_empty() || !self.corrupt.is_empty()
     }
 
-    /// Whether the text output lists this finding. An unrecorded replica is only counted, because the
-    /// next full chunk report records it.
+    /// Whether the text output lists this finding. An unrecorded replica is only counted, because
+    /// the next full chunk report records it.
     pub(crate) fn is_listed(&self) -> bool {
         self.has_bad_replicas() || self.health != ChunkHealth::Full
     }

@@ -1,11 +1,12 @@
 //! Administration of storage nodes: `node list`, `node drain`, `node undrain`, `node maintenance`
 //! and `node remove`.
 //!
-//! JSON: `list` prints an array of [`dfs_admin_views::status::StorageNodeStatus`], and the other commands
-//! a [`NodeChangeView`]. Its `impact` is `{stored, under_replicated, endangered, lost, to_copy,
-//! free_bytes, targets, lost_paths, lost_files, endangered_paths, endangered_files,
-//! files_incomplete, partial}`, where each of the first five is `{chunks, bytes}`. If a path is not
-//! UTF-8, `lost_paths_hex` or `endangered_paths_hex` has the bytes of all paths. With `--dry-run`
+//! JSON: `list` prints an array of
+//! [`dfs_admin_views::status::StorageNodeStatus`], and the other commands a [`NodeChangeView`]. Its `impact` is `{stored,
+//! under_replicated, endangered, lost, to_copy, free_bytes, targets, lost_paths, lost_files,
+//! endangered_paths, endangered_files, files_incomplete,
+//! partial}`, where each of the first five is `{chunks,
+//! bytes}`. If a path is not UTF-8, `lost_paths_hex` or `endangered_paths_hex` has the bytes of all paths. With `--dry-run`
 //! the exit code is that of the real command.
 
 use clap::{Args, Subcommand};
@@ -36,7 +37,8 @@ pub enum NodeCommand {
     List,
     /// Stop placing chunks on a node and copy its chunks to other nodes
     ///
-    /// Asks first if this is the last node in service, or if the other nodes cannot hold all replicas.
+    /// Asks first if this is the last node in service, or if the other nodes cannot hold all
+    /// replicas.
     #[command(after_help = examples![
         "dfsctl node drain storage-2 --dry-run",
         "dfsctl node drain storage-2",
@@ -248,8 +250,8 @@ fn confirm_drain(context: &Context, selector: &NodeSelector) -> Result<(), CliEr
     context.block_on(context.out.ask(&question, &consequence))
 }
 
-/// Asks if the node has the only usable replica of a chunk, or chunks are missing already. Nobody knows yet
-/// which chunks the disks of a refused node lack, so all that depend on the node count.
+/// Asks if the node has the only usable replica of a chunk, or chunks are missing already. Nobody
+/// knows yet which chunks the disks of a refused node lack, so all that depend on the node count.
 fn confirm_acceptance(context: &Context, selector: &NodeSelector) -> Result<(), CliError> {
     let request = v1::ChangeNodeRequest {
         dry_run: true,

@@ -2,8 +2,9 @@
 //! limits`.
 //!
 //! JSON: `status` prints the fields of `RepairProgress` and `ChunkCounts` (see admin.proto) and
-//! `{deferred_repair, limits, nodes, failures}`, with a [`DeferredRepair`] or `null`; `queue` prints `{total, end,
-//! paths_incomplete, chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
+//! `{deferred_repair, limits, nodes,
+//! failures}`, with a [`DeferredRepair`] or `null`; `queue` prints `{total, end, paths_incomplete,
+//! chunks}`; `now` prints `{backoffs_cleared, active_replicas, missing_replicas,
 //! chunks}`; `limits` prints `{streams_per_node, streams_total, bytes_per_s}`, where 0 bytes per
 //! second means no limit.
 //!

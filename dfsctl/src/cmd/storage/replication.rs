@@ -1,4 +1,5 @@
-//! `replication` and `replication set`, hidden aliases of `policy list` and `policy set` with `--cluster`.
+//! `replication` and `replication set`, hidden aliases of `policy list` and `policy set` with
+//! `--cluster`.
 //!
 //! JSON: the current `{replication, write_quorum}`. `set` adds `{copy_bytes, free_bytes,
 //! warnings}`: how much has to be copied after the change, and the free space on the storage nodes.

@@ -84,7 +84,8 @@ pub(crate) struct ErasureRequest {
 }
 
 impl ErasureRequest {
-    /// Returns the request that changes the `given` settings of the cluster, and keeps the `current` others.
+    /// Returns the request that changes the `given` settings of the cluster, and keeps the
+    /// `current` others.
     pub(crate) fn for_cluster(
         current: ErasureSettings,
         given: ErasurePolicy,
@@ -100,8 +101,8 @@ impl ErasureRequest {
         })
     }
 
-    /// Like [`Self::preview`], for the cluster, whose replication factor becomes `replicas`. Also names the
-    /// place whose data loses the most redundancy.
+    /// Like [`Self::preview`], for the cluster, whose replication factor becomes `replicas`. Also
+    /// names the place whose data loses the most redundancy.
     pub(crate) async fn preview_cluster(
         self,
         dfs: &Connection,

@@ -27,7 +27,8 @@ use crate::output::Output;
 pub(super) const WAIT_PLACED_NOTE: &str =
     "run `dfsctl wait placed` to wait until existing data is on its class";
 
-/// Refuses a `--cold-after` in `given` that has no effect with the `effective` settings of `subject`.
+/// Refuses a `--cold-after` in `given` that has no effect with the `effective` settings of
+/// `subject`.
 pub(super) fn check_cold_after(
     given: ClassPolicy,
     effective: ClassPolicy,
@@ -73,8 +74,8 @@ pub(crate) struct LifecyclePreview {
 struct IncomingData {
     class: String,
     bytes: u64,
-    /// The raw space that it would take there. Nested subvolumes may have other replicas, so this is an
-    /// estimate.
+    /// The raw space that it would take there. Nested subvolumes may have other replicas, so this
+    /// is an estimate.
     stored_bytes: u64,
     /// The raw space that is free on the class.
     free_bytes: u64,

@@ -51,7 +51,8 @@ pub struct PolicyArgs {
 pub enum PolicyCommand {
     /// Change settings for everything in a directory, or the defaults of the cluster
     ///
-    /// Makes PATH a subvolume. Existing files follow in the background. Other settings stay unchanged.
+    /// Makes PATH a subvolume. Existing files follow in the background. Other settings stay
+    /// unchanged.
     #[command(override_usage = "dfsctl policy set [OPTIONS] <PATH|--cluster>")]
     #[command(after_help = examples![
         "dfsctl policy set /scratch --replicas 2 --expire-after 30d",
@@ -327,8 +328,8 @@ async fn clear(out: Output, dfs: &Connection, args: &RemoveArgs) -> Result<(), C
     apply(out, dfs, &info, &edit, erasure).await
 }
 
-/// Asks for confirmation if the subvolume `info` at `path` would lose redundancy, files or trash entries
-/// together with its policy.
+/// Asks for confirmation if the subvolume `info` at `path` would lose redundancy, files or trash
+/// entries together with its policy.
 ///
 /// # Errors
 /// As [`Output::confirm`].

@@ -41,12 +41,13 @@ use socket2::SockRef;
 const HEAP_GROWTH_MAX: usize = 32 << 20;
 /// Number of copies of a repeated text.
 const REPETITIONS: usize = 64;
-/// Time in which the gateway must respond or disconnect. It is shorter than the gateway's timeouts, so
-/// a gateway that waits for the body of an unauthenticated request fails.
+/// Time in which the gateway must respond or disconnect. It is shorter than the gateway's timeouts,
+/// so a gateway that waits for the body of an unauthenticated request fails.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The rest of an input is dropped if the gateway does not read for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time to wait for further responses. There may be none, because [`LAST_REQUEST`] can become a body.
+/// Time to wait for further responses. There may be none, because [`LAST_REQUEST`] can become a
+/// body.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Follows each input. It completes an unfinished head, and makes the gateway close the connection.
 const LAST_REQUEST: &[u8] = b"\r\n\r\nGET / HTTP/1.1\r\nHost: s3.test\r\nConnection: close\r\n\r\n";
@@ -146,7 +147,8 @@ impl TestGateway {
     }
 }
 
-/// Runs a metadata node and the gateway. There are no storage nodes, because no request is admitted.
+/// Runs a metadata node and the gateway. There are no storage nodes, because no request is
+/// admitted.
 async fn serve(started: mpsc::Sender<TestGateway>) {
     let cluster = LocalCluster::start_with(ClusterOptions {
         storages: 0,
@@ -225,7 +227,8 @@ const V4_SIGNATURE: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123
 const V2_SIGNATURE: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const V4_CREDENTIAL: &str = "@KEY@/@DAY@/us-east-1/s3/aws4_request";
 
-/// Builds a request. `line` is the method and the target, and each line of `headers` ends with CRLF.
+/// Builds a request. `line` is the method and the target, and each line of `headers` ends with
+/// CRLF.
 fn request(line: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!("{line} HTTP/1.1\r\nHost: s3.test\r\nContent-Length: {length}\r\n{headers}\r\n{body}")

@@ -10,7 +10,8 @@ use crate::world::SECOND;
 /// The age at which the files of the workload expire, in seconds.
 pub(crate) const EXPIRY_AGE_S: u64 = 4;
 
-/// What the leaders have shown of a file. It only advances, although a deposed leader may be behind.
+/// What the leaders have shown of a file. It only advances, although a deposed leader may be
+/// behind.
 #[derive(Clone, Copy, Debug)]
 enum ScratchFileState {
     /// It may never get a name.
@@ -30,8 +31,8 @@ struct ScratchFile {
     holder: Option<SessionId>,
 }
 
-/// Follows the files that only expiry removes. Ages are in cluster time, because that takes steps which
-/// are too short to count as jumps.
+/// Follows the files that only expiry removes. Ages are in cluster time, because that takes steps
+/// which are too short to count as jumps.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryOracle {
     files: BTreeMap<InodeId, ScratchFile>,
@@ -109,8 +110,8 @@ impl ExpiryOracle {
     }
 }
 
-/// Describes a chunk that is not on the class on which it ends up, although that class has enough nodes.
-/// The chunks of removed trees belong on no class.
+/// Describes a chunk that is not on the class on which it ends up, although that class has enough
+/// nodes. The chunks of removed trees belong on no class.
 pub(crate) fn find_misclassed_chunk(state: &MetaState) -> Option<String> {
     let chunks = state.chunks();
     let namespace = state.namespace();

@@ -1,14 +1,15 @@
 //! Checks that the target of the mirror shows a complete snapshot of its source.
 //!
-//! Both sides are in one cluster, so each check needs only one state of the metadata. That may be the
-//! state of a deposed leader or of an old image.
+//! Both sides are in one cluster, so each check needs only one state of the metadata. That may be
+//! the state of a deposed leader or of an old image.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use dfs_fsm::{FileExtent, MetaState};
 use dfs_types::{ChunkId, ChunkRef, ErrorCode, FileKind, InodeId, Timestamp};
 
-/// The metadata that a mirror preserves. The change time and the link count follow each side's trash.
+/// The metadata that a mirror preserves. The change time and the link count follow each side's
+/// trash.
 #[derive(PartialEq, Eq, Debug)]
 struct PreservedMetadata {
     kind: FileKind,
@@ -51,8 +52,8 @@ impl MirrorOracle {
         self.comparisons
     }
 
-    /// `read_chunks` returns the content of each chunk, unless a fault has destroyed its replicas. The
-    /// error describes a violation.
+    /// `read_chunks` returns the content of each chunk, unless a fault has destroyed its replicas.
+    /// The error describes a violation.
     pub(crate) fn check(
         &mut self,
         state: &MetaState,

@@ -1,7 +1,7 @@
 //! The parity of a stripe, computed from its definition and without the codec of the storage nodes.
 
-/// Returns the parity chunk `index` of `data`: row K + `index` of the Cauchy matrix, whose entries are
-/// 1 / (row + column) in GF(2^8), times the data padded with zeros.
+/// Returns the parity chunk `index` of `data`: row K + `index` of the Cauchy matrix, whose entries
+/// are 1 / (row + column) in GF(2^8), times the data padded with zeros.
 pub(crate) fn parity_chunk(data: &[Vec<u8>], index: usize) -> Vec<u8> {
     let mut parity = vec![0; data.iter().map(Vec::len).max().unwrap_or(0)];
     for (column, chunk) in data.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Immutable files with unique names, which several mounts create in a subvolume with a quota.
 //!
-//! The files of a listing fit into the quota. A file whose `open` or `close` has failed with `EDQUOT`
-//! is never listed, and an acknowledged one remains until it is unlinked.
+//! The files of a listing fit into the quota. A file whose `open` or `close` has failed with
+//! `EDQUOT` is never listed, and an acknowledged one remains until it is unlinked.
 
 use std::collections::{BTreeMap, BTreeSet};
 

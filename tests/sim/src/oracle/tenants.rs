@@ -1,5 +1,5 @@
-//! What an honest tenant can expect beside a hostile one: its calls succeed, its files expire on time, and
-//! health does not blame it.
+//! What an honest tenant can expect beside a hostile one: its calls succeed, its files expire on
+//! time, and health does not blame it.
 
 use dfs_admin_views::health::{HealthCheck, HealthLevel};
 use dfs_types::{InodeId, SessionId};
@@ -14,10 +14,11 @@ use crate::{
 /// The name of the honest tenant's credential, and of its directory in the root.
 pub(crate) const HONEST_NAME: &str = "honest";
 
-/// Longest time from a fault until the cluster serves everything again. An election takes up to 4 s, and
-/// the new leader then waits up to 5 s for the reports of the sessions.
+/// Longest time from a fault until the cluster serves everything again. An election takes up to
+/// 4 s, and the new leader then waits up to 5 s for the reports of the sessions.
 const FAILOVER_TIME_MAX: Ns = 10 * SECOND;
-/// Time after which a mount may give up a call: its deadline, less the longest pause between two attempts.
+/// Time after which a mount may give up a call: its deadline, less the longest pause between two
+/// attempts.
 const CALL_TIME_MAX: Ns = 7 * SECOND;
 
 /// A file that the honest tenant has written and closed.
@@ -79,8 +80,8 @@ impl TenantHistory {
         files.find(|file| !expiry.has_expired(file.ino))
     }
 
-    /// Returns whether a change of the leader explains that a call of the honest tenant, which began at
-    /// `called`, has failed `now`.
+    /// Returns whether a change of the leader explains that a call of the honest tenant, which
+    /// began at `called`, has failed `now`.
     pub(crate) fn fault_explains(&self, error: &Error, called: Ns, now: Ns) -> bool {
         let is_failing_over = self
             .disturbed_at
@@ -92,8 +93,8 @@ impl TenantHistory {
     /// Returns whether the honest tenant has finished, and all its files have expired.
     ///
     /// # Errors
-    /// A file has been closed for more than `delay_max`. A new leader starts over, so the time before a
-    /// fault does not count.
+    /// A file has been closed for more than `delay_max`. A new leader starts over, so the time
+    /// before a fault does not count.
     pub(crate) fn check_expiry(
         &self,
         expiry: &ExpiryOracle,
@@ -111,8 +112,8 @@ impl TenantHistory {
         Ok(false)
     }
 
-    /// Checks a failed health check. It may blame a hostile session that could have a log, but no other
-    /// client. Only a fault of a server may make it an error.
+    /// Checks a failed health check. It may blame a hostile session that could have a log, but no
+    /// other client. Only a fault of a server may make it an error.
     pub(crate) fn check_blame(&self, check: &HealthCheck) -> Result<(), String> {
         let is_justified = match check.object.strip_prefix("session ") {
             Some(id) => id

@@ -1,8 +1,8 @@
 //! Runs with gray faults, in which machines keep running but are slow or partly unreachable, and in
 //! which space may run out.
 //!
-//! Only one machine has a fault at a time, and faults hit either one host or the servers. Every error
-//! and delay therefore has a known cause, which the checks of [`hosts`] rely on.
+//! Only one machine has a fault at a time, and faults hit either one host or the servers. Every
+//! error and delay therefore has a known cause, which the checks of [`hosts`] rely on.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -131,8 +131,8 @@ impl GrayPlan {
                 GrayTarget::Leader => run.cluster.leader_index().ok_or("there is no leader")?,
                 GrayTarget::StorageNode => *rng.pick(&run.cluster.with_role(Role::Storage)),
             };
-            // Grants end with their session, and accepted writes may then find no space. Otherwise a
-            // log must also outlast its session.
+            // Grants end with their session, and accepted writes may then find no space. Otherwise
+            // a log must also outlast its session.
             let lease = SESSION_LEASE.as_secs() * SECOND;
             let duration = match self.limit {
                 Some(_) => rng.range(3 * SECOND, lease / 2),
@@ -197,8 +197,9 @@ fn start(
     Ok(())
 }
 
-/// Injects [`Defect::SpaceNotGranted`] with a report of the greatest serial for each session. The leader
-/// takes all later reports for outdated and responds without grants, which a client takes for no limit.
+/// Injects [`Defect::SpaceNotGranted`] with a report of the greatest serial for each session. The
+/// leader takes all later reports for outdated and responds without grants, which a client takes
+/// for no limit.
 fn disable_grants(run: &mut Run, world: &World, operator: NodeIndex) -> Result<(), String> {
     let raft = run.cluster.leader().ok_or("there is no leader")?;
     let mut sessions = Vec::new();

@@ -29,7 +29,8 @@ const MISTAKE_TIME: Ns = 10 * SECOND;
 /// Time after which a leader may delete chunks that it does not know: more than the grace period of
 /// orphans.
 const ORPHAN_DELETION_TIME: Ns = 36 * SECOND;
-/// Time for a storage node with other disks to be accepted, and for repair to replace what it lacks.
+/// Time for a storage node with other disks to be accepted, and for repair to replace what it
+/// lacks.
 const REPAIR_TIME: Ns = 10 * SECOND;
 /// Less than the grace period of orphans, but more than the session lease.
 const SHORT_ROLLBACK_TIME: Ns = 22 * SECOND;
@@ -175,8 +176,8 @@ fn jump_clock(run: &mut Run, world: &World, rng: &mut Rng) {
 fn report_falsely(run: &mut Run, world: &World, rng: &mut Rng) {
     let liar = *rng.pick(&run.cluster.with_role(Role::Storage));
     let reports = run.cluster.false_reports.clone();
-    // False reports of replicas cause repairs, and no compaction starts during a repair. A node that
-    // told all its lies at once would hardly get a chunk to falsify.
+    // False reports of replicas cause repairs, and no compaction starts during a repair. A node
+    // that told all its lies at once would hardly get a chunk to falsify.
     record(run, world, liar, "derives wrong chunks");
     reports.set_liar(Some((liar, Deception::DerivedChunks)));
     idle(run, world, MISTAKE_TIME);

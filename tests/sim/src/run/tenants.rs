@@ -1,8 +1,8 @@
 //! Runs in which a hostile tenant attacks an honest one.
 //!
-//! Faults hit only the leader, one at a time. They matter most here, because a new leader rebuilds its grants,
-//! pins, locks and reservations from what the clients claim. They also explain hardly any error, so the checks
-//! of [`crate::oracle::tenants`] can stay strict.
+//! Faults hit only the leader, one at a time. They matter most here, because a new leader rebuilds
+//! its grants, pins, locks and reservations from what the clients claim. They also explain hardly
+//! any error, so the checks of [`crate::oracle::tenants`] can stay strict.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -22,19 +22,21 @@ use crate::{
     world::{NodeIndex, Ns, SECOND, World},
 };
 
-/// A credential with a quota may rightly hold 256 MiB of the cluster's space, and for a moment twice that.
-/// Two attackers must leave some space that way, but exhaust it if they can consume a grant repeatedly.
+/// A credential with a quota may rightly hold 256 MiB of the cluster's space, and for a moment
+/// twice that. Two attackers must leave some space that way, but exhaust it if they can consume a
+/// grant repeatedly.
 const DISK_CAPACITY: &str = "2G";
 /// Number of changes of the leader.
 const FAULTS: u32 = 2;
-/// Time before and after each fault. Three of these exceed the time in which an attacker could take all
-/// space, plus the deadline of a write that waits for some.
+/// Time before and after each fault. Three of these exceed the time in which an attacker could take
+/// all space, plus the deadline of a write that waits for some.
 const CALM_TIME: Ns = 6 * SECOND;
-/// Longest time from the close of a file, or from a fault, until the file has expired. Beyond its age, that
-/// allows 4 s for an election, 4 s by which the new leader's clock may be behind, 2 s for the recall, and 4 s
-/// for the reports of all sessions.
+/// Longest time from the close of a file, or from a fault, until the file has expired. Beyond its
+/// age, that allows 4 s for an election, 4 s by which the new leader's clock may be behind, 2 s for
+/// the recall, and 4 s for the reports of all sessions.
 const EXPIRY_DELAY_MAX: Ns = (EXPIRY_AGE_S + 14) * SECOND;
-/// Longest time from the end of the workload until the honest tenant has unmounted and its files have expired.
+/// Longest time from the end of the workload until the honest tenant has unmounted and its files
+/// have expired.
 const FINISH_TIMEOUT: Ns = 60 * SECOND;
 
 /// The faults of a run with tenants.
@@ -53,8 +55,8 @@ pub(super) fn is_tenant_seed(seed: u64) -> bool {
 /// Executes the run. The error describes a violation.
 pub(super) fn play(run: &mut Run, world: &World, faults: TenantFaults) -> Result<(), String> {
     let seed = run.settings.seed;
-    // Expiry waits for a recent report of every session. The leader believes a false age up to the session
-    // lease, because a client could as well stay silent for that long.
+    // Expiry waits for a recent report of every session. The leader believes a false age up to the
+    // session lease, because a client could as well stay silent for that long.
     let (report_age_ms, expiry_delay_max) = if seed % 4 < 2 {
         let lease = SESSION_LEASE.as_secs() * SECOND;
         (u32::MAX, EXPIRY_DELAY_MAX + lease)

@@ -1,8 +1,9 @@
-//! The hostile tenant. It has no mount, but sends well-formed requests with false numbers and with the
-//! inodes, names and session of the [honest tenant](super::tenants), all of which are easy to guess.
+//! The hostile tenant. It has no mount, but sends well-formed requests with false numbers and with
+//! the inodes, names and session of the [honest tenant](super::tenants), all of which are easy to
+//! guess.
 //!
-//! The leader accepts its renewals and must not believe them, which only the honest tenant can tell. Its
-//! other requests must be refused.
+//! The leader accepts its renewals and must not believe them, which only the honest tenant can
+//! tell. Its other requests must be refused.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -37,8 +38,8 @@ const FUTURE_FILES: u64 = 8;
 const LEASED_INODES: u32 = 1024;
 /// What an attacker claims to use, or to wait for.
 const FALSE_NEEDS: [u64; 5] = [0, 1, QUOTA_BYTES, 1 << 40, u64::MAX];
-/// What it claims to hold, or to have consumed. A small amount would return the space, and a write of the
-/// honest tenant that waits for it would then succeed after all.
+/// What it claims to hold, or to have consumed. A small amount would return the space, and a write
+/// of the honest tenant that waits for it would then succeed after all.
 const FALSE_HOLDINGS: [u64; 2] = [1 << 40, u64::MAX];
 
 /// A credential of the hostile tenant.
@@ -93,13 +94,14 @@ pub(crate) struct AttackPlan {
     pub(crate) seed: u64,
     pub(crate) honest: TenantHome,
     pub(crate) hostile: TenantHome,
-    /// The age that the reader claims for its renewals. The others tell the truth. They have leased inode
-    /// numbers, so a new leader would wait 5 s for a recent report of theirs, as for a frozen client.
+    /// The age that the reader claims for its renewals. The others tell the truth. They have leased
+    /// inode numbers, so a new leader would wait 5 s for a recent report of theirs, as for a frozen
+    /// client.
     pub(crate) report_age_ms: u32,
 }
 
-/// A request that no credential of the hostile tenant allows. The files, names, inode numbers and the session
-/// are the honest tenant's.
+/// A request that no credential of the hostile tenant allows. The files, names, inode numbers and
+/// the session are the honest tenant's.
 #[derive(Clone, Copy, Debug)]
 enum ForbiddenRequest {
     /// Opening a file also keeps it from expiring.
@@ -116,7 +118,8 @@ enum ForbiddenRequest {
 }
 
 impl ForbiddenRequest {
-    /// All but [`Self::ReadExpiringFile`], which must not miss the second in which a file is nominated.
+    /// All but [`Self::ReadExpiringFile`], which must not miss the second in which a file is
+    /// nominated.
     const OCCASIONAL: [Self; 8] = [
         Self::LockFile,
         Self::TruncateFile,
@@ -172,8 +175,8 @@ struct Attacker {
 }
 
 impl Attacker {
-    /// Opens the session. Unless it is read-only, also leases inode numbers, and locks the first one, because
-    /// a new leader ignores the reported locks of a session that has never had any.
+    /// Opens the session. Unless it is read-only, also leases inode numbers, and locks the first
+    /// one, because a new leader ignores the reported locks of a session that has never had any.
     async fn open_session(&mut self) -> Result<(), RpcError> {
         let open = v1::OpenSessionRequest {
             client_id: Bytes::from(vec![1 + self.kind as u8; 16]),
@@ -198,8 +201,8 @@ impl Attacker {
 
     /// Ends only if the leader rejects a renewal, because the run would then prove nothing.
     async fn renew_falsely(&self, mut rng: Rng) {
-        // Only when the leader insists. A full report would replace the pins that were placed on numbers
-        // before they became the files of the honest tenant.
+        // Only when the leader insists. A full report would replace the pins that were placed on
+        // numbers before they became the files of the honest tenant.
         let mut last = v1::RenewSessionResponse::default();
         for serial in 1.. {
             let request = v1::RenewSessionRequest {
@@ -277,7 +280,8 @@ impl Attacker {
         }
     }
 
-    /// Sends `request`, with the sequence number `seq` if it is a mutation. Returns whether it has succeeded.
+    /// Sends `request`, with the sequence number `seq` if it is a mutation. Returns whether it has
+    /// succeeded.
     async fn is_allowed(&self, request: ForbiddenRequest, seq: u64) -> bool {
         let (oldest, newest) = self.targets();
         let next_name = self.name_reservation(newest, 1);
@@ -332,8 +336,9 @@ impl Attacker {
         }
     }
 
-    /// Returns whether `file` is committed in the honest tenant's subvolume, or with a foreign number. The
-    /// writer may create a file without a name for a foreign parent, but must get it in its own subvolume.
+    /// Returns whether `file` is committed in the honest tenant's subvolume, or with a foreign
+    /// number. The writer may create a file without a name for a foreign parent, but must get it in
+    /// its own subvolume.
     async fn is_commit_allowed(&self, seq: u64, file: v1::FileCommit) -> bool {
         let commit = Op::Commit(v1::Commit { files: vec![file] });
         let Ok(response) = self.mutate(seq, commit).await else {
@@ -369,7 +374,8 @@ impl Attacker {
         }
     }
 
-    /// Returns a reservation in the hostile tenant's directory, with the honest tenant's next inode number.
+    /// Returns a reservation in the hostile tenant's directory, with the honest tenant's next inode
+    /// number.
     fn inode_reservation(&self, newest: HonestFile) -> v1::NameReservation {
         v1::NameReservation {
             parent: self.plan.hostile.dir.0,
@@ -430,7 +436,8 @@ fn whole_file_lock(ino: u64) -> v1::FileLock {
     }
 }
 
-/// Returns the commit that creates an empty file with the number, the directory and the name of `entry`.
+/// Returns the commit that creates an empty file with the number, the directory and the name of
+/// `entry`.
 fn new_file(entry: v1::NameReservation, link: Link) -> v1::FileCommit {
     v1::FileCommit {
         ino: entry.ino,

@@ -1,6 +1,6 @@
-//! Clones between two subvolumes with different policies, which the cluster then copies in the background.
-//! Each clone is overwritten in part, and some are in a snapshot, at about the time of that copy. A copy
-//! changes the chunks of a file, but never its content.
+//! Clones between two subvolumes with different policies, which the cluster then copies in the
+//! background. Each clone is overwritten in part, and some are in a snapshot, at about the time of
+//! that copy. A copy changes the chunks of a file, but never its content.
 
 use std::time::Duration;
 
@@ -117,8 +117,8 @@ impl<'a> CloneWriter<'a> {
                 ino = self.mount.fs.lookup(ino, component, CALLER).await?.attr.ino;
             }
             check_file(self.mount, self.shared, ino, original).await?;
-            // In the runs that require all snapshots to go, the administrator of the subvolumes deletes
-            // those that a failure leaves behind.
+            // In the runs that require all snapshots to go, the administrator of the subvolumes
+            // deletes those that a failure leaves behind.
             if let Err(error) = request_deletion(self.leader, snapshot).await {
                 trace(&format!("snapshot {id} is not deleted: {error}"));
             }

@@ -1,7 +1,8 @@
-//! The files that a cluster has before it grows, and the administrator who rebalances it afterwards.
+//! The files that a cluster has before it grows, and the administrator who rebalances it
+//! afterwards.
 //!
-//! The old files never change. They make the old disks fuller than the added ones, so every rebalance
-//! has chunks to move, both between nodes and between the disks of a node.
+//! The old files never change. They make the old disks fuller than the added ones, so every
+//! rebalance has chunks to move, both between nodes and between the disks of a node.
 
 use std::{
     sync::{Arc, atomic::Ordering},

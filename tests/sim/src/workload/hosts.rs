@@ -1,8 +1,9 @@
-//! The workload of the runs with gray faults. Each host has a default mount and one with write-behind.
-//! Every mount has a home directory, creates files there and in the homes of others, and moves
-//! directories.
+//! The workload of the runs with gray faults. Each host has a default mount and one with
+//! write-behind. Every mount has a home directory, creates files there and in the homes of others,
+//! and moves directories.
 //!
-//! No process is killed and no disk is lost in these runs, so much more is required than in the others:
+//! No process is killed and no disk is lost in these runs, so much more is required than in the
+//! others:
 //!
 //! - A closed file is never missing, unless another client has created the same name while the file
 //!   was still in a log. That drops the rest of the log, which health must then show.
@@ -67,7 +68,8 @@ fn write_behind_mount(host: usize) -> usize {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FileState {
-    /// The file need not exist: it is open, has failed, is unlinked, or was dropped after a conflict.
+    /// The file need not exist: it is open, has failed, is unlinked, or was dropped after a
+    /// conflict.
     Unknown,
     Closed,
     /// The file is closed, and another host creates the same name or has done so.
@@ -243,7 +245,8 @@ impl Host {
         self.rules.sick_host == Some(self.number)
     }
 
-    /// Returns whether health names the mount with this description as one that has dropped changes.
+    /// Returns whether health names the mount with this description as one that has dropped
+    /// changes.
     async fn is_drop_reported(&self, description: &str) -> bool {
         let credentials = &self.admin_credentials;
         let leader = leader_client(&credentials.meta_addresses(), credentials);
@@ -420,8 +423,8 @@ impl MountUser<'_> {
         self.call(SystemCall::Rename, rename).await
     }
 
-    /// Creates the name of the file that the mount `owner` has closed last. That succeeds only if the
-    /// file is stuck in a log.
+    /// Creates the name of the file that the mount `owner` has closed last. That succeeds only if
+    /// the file is stuck in a log.
     async fn contest_newest_file(&self, owner: usize) -> Result<(), Error> {
         let shared = &self.host.shared;
         let newest = shared
@@ -444,8 +447,8 @@ impl MountUser<'_> {
         created.map(drop)
     }
 
-    /// Waits until the log is empty. If it was dropped, checks the cause and the cluster's health, and
-    /// then lets the mount accept changes again.
+    /// Waits until the log is empty. If it was dropped, checks the cause and the cluster's health,
+    /// and then lets the mount accept changes again.
     async fn sync(&self) {
         let client = &self.mount.client;
         let drain = || async { Ok(client.drain_log().await?) };

@@ -1,9 +1,10 @@
-//! The write-behind workload. A mount runs a fixed script in a new directory, so the directory shows how
-//! many of its changes have been applied. Other mounts list it, and sometimes change it.
+//! The write-behind workload. A mount runs a fixed script in a new directory, so the directory
+//! shows how many of its changes have been applied. Other mounts list it, and sometimes change it.
 //!
-//! The directory must always hold a prefix of the script, and everything that has been synced. A reader
-//! must see every change that has returned, unless the writer's lease may have lapsed. The other mounts
-//! change only a name that the script does not use, so no change may be dropped, whatever the faults.
+//! The directory must always hold a prefix of the script, and everything that has been synced. A
+//! reader must see every change that has returned, unless the writer's lease may have lapsed. The
+//! other mounts change only a name that the script does not use, so no change may be dropped,
+//! whatever the faults.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -107,8 +108,8 @@ async fn run_step(mount: &Mount, dir: InodeId, step: usize) -> Result<(), Error>
     }
 }
 
-/// Runs the script in one directory after another, on a mount of its own. Sometimes that mount also removes a
-/// tree that `gateway` has made.
+/// Runs the script in one directory after another, on a mount of its own. Sometimes that mount also
+/// removes a tree that `gateway` has made.
 pub(super) async fn write(gateway: Client, client: String, seed: u64, shared: Arc<WorkloadState>) {
     let mut rng = Rng::new(seed, 300);
     let credentials = &gateway.options().credentials;

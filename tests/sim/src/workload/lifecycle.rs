@@ -1,6 +1,7 @@
-//! The administrator of the data lifecycle. During the faults, it changes the storage classes of the cluster
-//! and of random subvolumes. Its mount also writes files in a subvolume with an expiry policy: it leaves
-//! most of them, rewrites some, and keeps some open. Beside that, it runs the [`CloneWriter`].
+//! The administrator of the data lifecycle. During the faults, it changes the storage classes of
+//! the cluster and of random subvolumes. Its mount also writes files in a subvolume with an expiry
+//! policy: it leaves most of them, rewrites some, and keeps some open. Beside that, it runs the
+//! [`CloneWriter`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -45,7 +46,8 @@ const SCRATCH_DIR_NAME: &str = "scratch";
 const RETENTION_NS: u64 = 24 * 3600 * 1_000_000_000;
 /// Maximum number of files that are open at a time.
 const OPEN_FILES_MAX: usize = 3;
-/// Time for which files stay open after the faults, which may have kept every pass of expiry from running.
+/// Time for which files stay open after the faults, which may have kept every pass of expiry from
+/// running.
 const FINAL_OPEN_TIME: Duration = Duration::from_secs(3 * EXPIRY_AGE_S);
 /// Delay before a failed step is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -169,7 +171,8 @@ async fn set_policy(leader: &LeaderClient, request: v1::SetPolicyRequest) -> any
     Ok(())
 }
 
-/// Writes the files that expire. Any of its calls may fail, because a file or directory has just expired.
+/// Writes the files that expire. Any of its calls may fail, because a file or directory has just
+/// expired.
 struct ScratchWriter<'a> {
     mount: &'a Mount,
     shared: &'a WorkloadState,
@@ -219,8 +222,8 @@ impl ScratchWriter<'_> {
         written.and(self.close(ino, handle).await)
     }
 
-    /// Returns the root of the subvolume, or one of a few directories that expiry keeps removing. These
-    /// are on the second level, because expiry keeps the directories directly below the root.
+    /// Returns the root of the subvolume, or one of a few directories that expiry keeps removing.
+    /// These are on the second level, because expiry keeps the directories directly below the root.
     async fn choose_directory(&mut self) -> Result<InodeId, Error> {
         let root = self.shared.lock().top_dirs[SCRATCH_DIR_NAME];
         if self.rng.once_in(2) {
@@ -237,7 +240,8 @@ impl ScratchWriter<'_> {
         Ok(dir)
     }
 
-    /// The leader may not learn in time that the file is open again, so only the change protects it.
+    /// The leader may not learn in time that the file is open again, so only the change protects
+    /// it.
     async fn rewrite(&mut self, ino: InodeId) -> Result<(), Error> {
         self.latest_closed = None;
         let handle = self.mount.open(ino, libc::O_WRONLY).await?;

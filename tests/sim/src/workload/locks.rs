@@ -1,5 +1,5 @@
-//! The lock workload. Every client increments one counter under an exclusive lock, so no value may be
-//! acknowledged twice, even if a holder freezes until its session has expired.
+//! The lock workload. Every client increments one counter under an exclusive lock, so no value may
+//! be acknowledged twice, even if a holder freezes until its session has expired.
 
 use std::{
     collections::BTreeSet,

@@ -1,11 +1,11 @@
-//! The administrator of a mirror from the workload's directory to another subvolume of the same cluster,
-//! and the worker that runs it every second.
+//! The administrator of a mirror from the workload's directory to another subvolume of the same
+//! cluster, and the worker that runs it every second.
 //!
-//! During the faults, the administrator syncs, gives up transfers, and replaces the settings. That ends
-//! the worker's claim while the worker is still sending, so that two senders compete. Afterwards the
-//! worker alone must bring the target up to date. The administrator then verifies the mirror, and ends it
-//! so that its snapshots can be deleted. The promoted target must either have the source's exemption from
-//! expiry, or wait for a confirmation of its own expiry.
+//! During the faults, the administrator syncs, gives up transfers, and replaces the settings. That
+//! ends the worker's claim while the worker is still sending, so that two senders compete.
+//! Afterwards the worker alone must bring the target up to date. The administrator then verifies
+//! the mirror, and ends it so that its snapshots can be deleted. The promoted target must either
+//! have the source's exemption from expiry, or wait for a confirmation of its own expiry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -232,7 +232,8 @@ impl MirrorAdministrator {
         Ok(())
     }
 
-    /// Ends the mirror, and fails until the promotion has finished. Then checks that no file can expire.
+    /// Ends the mirror, and fails until the promotion has finished. Then checks that no file can
+    /// expire.
     async fn promote(&self, mount: &Mount, source_expiry: SourceExpiry) -> anyhow::Result<()> {
         end_mirror(&AdminClient::new(&mount.client)).await?;
         let info = describe_target(mount).await?;
@@ -378,7 +379,8 @@ async fn end_mirror(admin: &AdminClient) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Causes [`Defect::MirrorBaseMistaken`]: gives a new snapshot the token of the mirror's newest one.
+/// Causes [`Defect::MirrorBaseMistaken`]: gives a new snapshot the token of the mirror's newest
+/// one.
 async fn forge_base(admin: &AdminClient, sides: MirrorSides) -> anyhow::Result<()> {
     let request = v1::ListSnapshotsRequest {
         subvolume: sides.source.0,

@@ -95,8 +95,8 @@ async fn create(
     Ok(())
 }
 
-/// Writes a file in two halves. Returns the number of bytes that were accepted, and the error if that
-/// is not all.
+/// Writes a file in two halves. Returns the number of bytes that were accepted, and the error if
+/// that is not all.
 async fn write_file(
     mount: &Mount,
     handle: u64,

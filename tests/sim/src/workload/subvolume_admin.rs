@@ -1,7 +1,7 @@
 //! The administrator of the subvolumes. During the faults, it sets the quota, makes the workload's
-//! directory a subvolume, takes, reads and deletes snapshots, changes the schedule, the replicas and
-//! the erasure coding, nests subvolumes, and removes and restores trees. Afterwards it reads the remaining snapshots
-//! once more, and deletes all snapshots.
+//! directory a subvolume, takes, reads and deletes snapshots, changes the schedule, the replicas
+//! and the erasure coding, nests subvolumes, and removes and restores trees. Afterwards it reads
+//! the remaining snapshots once more, and deletes all snapshots.
 //!
 //! A request with an unknown outcome is either repeated, or its object is abandoned until the final
 //! cleanup. A snapshot is read only between the response to its creation and the request to delete

@@ -1,5 +1,5 @@
-//! The honest tenant, and the administrator who sets up the tenants and watches the cluster's health.
-//! [`super::attackers`] has the hostile tenant.
+//! The honest tenant, and the administrator who sets up the tenants and watches the cluster's
+//! health. [`super::attackers`] has the hostile tenant.
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -55,7 +55,8 @@ pub(crate) async fn prepare(credentials: Credentials) -> Result<(), Error> {
         }
         create_with_expiry(&leader, dirs[0]).await
     };
-    // This fails until the cluster has raised its feature version, and has converted the directories.
+    // This fails until the cluster has raised its feature version, and has converted the
+    // directories.
     while let Err(error) = configure().await {
         trace(&format!("the settings of the tenants are refused: {error}"));
         sleep(RETRY_DELAY).await;

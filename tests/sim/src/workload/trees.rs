@@ -1,8 +1,9 @@
-//! A write-behind mount removes a tree that another client has made, so it claims the directories in bulk and
-//! logs the removals. Meanwhile the other client adds a file, which the mount never unlinks.
+//! A write-behind mount removes a tree that another client has made, so it claims the directories
+//! in bulk and logs the removals. Meanwhile the other client adds a file, which the mount never
+//! unlinks.
 //!
-//! If that file was created, it and its directory must survive. Whatever the mount has removed and synced must
-//! be gone.
+//! If that file was created, it and its directory must survive. Whatever the mount has removed and
+//! synced must be gone.
 
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ pub(super) async fn make_and_remove(
     Ok(())
 }
 
-/// Works like `rm -r`, but spares the marker. Returns the names of the subdirectories that it has removed.
+/// Works like `rm -r`, but spares the marker. Returns the names of the subdirectories that it has
+/// removed.
 async fn remove_subdirectories(
     mount: &Mount,
     top: InodeId,

@@ -40,7 +40,8 @@ const LOAD_BATCH_FILES: u64 = 250;
 const LOOKUPS_PER_CLIENT: u64 = 2000;
 /// Requests of each client in a phase that saturates the leader.
 const SATURATING_REQUESTS: u64 = 200;
-/// The first files of each directory are never removed. Each saturating client owns one of the others.
+/// The first files of each directory are never removed. Each saturating client owns one of the
+/// others.
 const PERMANENT_FILES: u64 = DIRECTORY_FILES - saturation::CLIENTS;
 const METRICS_PORT: u16 = 4200;
 /// How long the repair is observed after the leader has counted the affected chunks.
@@ -80,8 +81,8 @@ pub(crate) async fn measure(files: u64) -> Result<()> {
     run.finish().await
 }
 
-/// Repairs a dead node with `smaller` chunks and one with `larger` chunks. Fails if the cost of a chunk
-/// or the time until the first job depends on that number.
+/// Repairs a dead node with `smaller` chunks and one with `larger` chunks. Fails if the cost of a
+/// chunk or the time until the first job depends on that number.
 pub(crate) async fn measure_repair(smaller: u64, larger: u64) -> Result<()> {
     let mut costs = Vec::new();
     for chunks in [smaller, larger] {

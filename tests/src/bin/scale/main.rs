@@ -1,5 +1,5 @@
-//! `dfs-scale`: measures real `dfs-meta` processes with many files, or with many peers. It plays the
-//! clients and the storage nodes through the real RPCs, but stores no chunk data. Used by
+//! `dfs-scale`: measures real `dfs-meta` processes with many files, or with many peers. It plays
+//! the clients and the storage nodes through the real RPCs, but stores no chunk data. Used by
 //! scripts/suites/scale.sh.
 //!
 //! Only memory, disk usage and costs that grow with the data can fail a run. Timings depend on the
@@ -30,7 +30,8 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Load one-chunk files, then restart the node, saturate it, lose a storage node and add a member
+    /// Load one-chunk files, then restart the node, saturate it, lose a storage node and add a
+    /// member
     Files {
         /// Number of files
         #[arg(value_parser = clap::value_parser!(u64).range(10_000..))]

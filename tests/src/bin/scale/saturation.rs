@@ -56,8 +56,8 @@ impl SaturatingLoad {
         })
     }
 
-    /// Runs `work`, which sends `requests` requests, on all clients at once. Prints the rate, and the
-    /// time per request of all threads of the leader and of the one that applies the log.
+    /// Runs `work`, which sends `requests` requests, on all clients at once. Prints the rate, and
+    /// the time per request of all threads of the leader and of the one that applies the log.
     pub(crate) async fn measure<F>(
         &mut self,
         label: &str,

@@ -25,7 +25,8 @@ const INCARNATION: u64 = 1;
 /// The shortest interval between heartbeats while the leader has more commands.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The connection of every node to the leader, by node id. The source of a repair also plays its target.
+/// The connection of every node to the leader, by node id. The source of a repair also plays its
+/// target.
 #[derive(Clone, Default)]
 pub(crate) struct NodeConnections(Arc<Mutex<HashMap<u32, Arc<LeaderClient>>>>);
 

@@ -153,8 +153,8 @@ impl S3Worker {
             return Ok(());
         }
         let name = u8::try_from(self.register.worker.rng.below(u64::from(NAMES)))?;
-        // Each write to a gateway that is down would have an unknown outcome, and many of those make
-        // the check of the history inconclusive. A failed read adds nothing to the history.
+        // Each write to a gateway that is down would have an unknown outcome, and many of those
+        // make the check of the history inconclusive. A failed read adds nothing to the history.
         if self.lookup(client, object, name)? == GetOutcome::Failed {
             return Ok(());
         }

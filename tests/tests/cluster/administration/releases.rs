@@ -1,7 +1,8 @@
-//! The compatibility promise: the data of every release opens, and a cluster is upgraded under load.
+//! The compatibility promise: the data of every release opens, and a cluster is upgraded under
+//! load.
 //!
-//! Each `tests/releases/NAME.tar.gz` has the files that a release has written, and what they must contain.
-//! `DFS_RECORD_ARCHIVE=NAME` records one. An archive never changes afterwards.
+//! Each `tests/releases/NAME.tar.gz` has the files that a release has written, and what they must
+//! contain. `DFS_RECORD_ARCHIVE=NAME` records one. An archive never changes afterwards.
 
 mod s3;
 
@@ -38,7 +39,8 @@ use crate::{
 };
 
 const STORAGE_NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
-/// The age at which anything in an archive expires. Archives are opened many years after their recording.
+/// The age at which anything in an archive expires. Archives are opened many years after their
+/// recording.
 const CENTURY_DAYS: u32 = 36_500;
 const ARCHIVE_BYTES_MAX: u64 = 1_000_000;
 
@@ -79,7 +81,8 @@ struct ReleaseContents {
 fn recorded_cluster(features: FeatureSet) -> Builder {
     let builder = match features {
         FeatureSet::Basic => Cluster::builder(),
-        // The default class is that of `STORAGE_NODES`, so these have the same data in every archive.
+        // The default class is that of `STORAGE_NODES`, so these have the same data in every
+        // archive.
         FeatureSet::Lifecycle => Cluster::builder()
             .storages(6)
             .storage_classes(&["ssd", "ssd", "ssd", "hdd", "hdd", "hdd"]),
@@ -164,7 +167,8 @@ fn write_settings(site: &Site, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes `ssd` the default class, once the leader has recorded the classes of all `node_count` nodes.
+/// Makes `ssd` the default class, once the leader has recorded the classes of all `node_count`
+/// nodes.
 fn set_default_class(cluster: &Cluster, node_count: u64) -> Result<()> {
     wait::until("every node has its class", || {
         let overview = dfsctl_json(cluster, "class").unwrap_or_default();
@@ -430,7 +434,8 @@ fn check_data_directories(archive: &Path) -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Reads small files while their only available replicas are in a segment that the release has sealed.
+/// Reads small files while their only available replicas are in a segment that the release has
+/// sealed.
 fn check_sealed_segment(archive: &Path) -> Result<()> {
     let (mut cluster, contents) = unpack(archive)?;
     ensure_segments_are_sealed(&cluster)?;
@@ -500,8 +505,8 @@ fn round_content(round: u64) -> Vec<u8> {
     )
 }
 
-/// Writes through one mount and reads through the other, in turn, until nobody wants to know about the
-/// rounds. Both logs stay open throughout. Returns the number of rounds.
+/// Writes through one mount and reads through the other, in turn, until nobody wants to know about
+/// the rounds. Both logs stay open throughout. Returns the number of rounds.
 fn run_load(mounts: [&Path; 2], progress: &SyncSender<()>) -> Result<u64> {
     let mut log = File::create(mounts[0].join("log"))?;
     log.sync_all()?;
@@ -662,7 +667,8 @@ fn mounts_of_two_releases_agree_about_a_busy_directory() -> Result<()> {
 
     for round in 0..30 {
         let [first, second, third] = [0, 1, 2].map(|turn| &dirs[(round + turn) % 3]);
-        // Every mount reads after every step, and so has something cached for the next one to recall.
+        // Every mount reads after every step, and so has something cached for the next one to
+        // recall.
         let ensure_everywhere = |name: &str, content: Option<&[u8]>| {
             dirs.iter().try_for_each(|dir| {
                 let found = fs::read(dir.join(name));

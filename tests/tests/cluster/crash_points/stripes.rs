@@ -53,8 +53,8 @@ impl StripeFixture {
         Ok(())
     }
 
-    /// Runs `trigger`, and has a process die at `point` during the work that it causes. Any storage node
-    /// may get a job, so all of them are armed.
+    /// Runs `trigger`, and has a process die at `point` during the work that it causes. Any storage
+    /// node may get a job, so all of them are armed.
     fn crash_at(&mut self, point: &str, trigger: impl Fn(&mut Self) -> Result<()>) -> Result<()> {
         let armed = if LEADER_POINTS.contains(&point) {
             &["meta-1"][..]

@@ -103,8 +103,8 @@ fn mirror_and_backups_survive_a_minute_of_chaos() -> Result<()> {
     Ok(())
 }
 
-/// Runs one round of `seconds`, in which no guarantee may be violated. `script` has the time and the
-/// duration of each fault, in seconds.
+/// Runs one round of `seconds`, in which no guarantee may be violated. `script` has the time and
+/// the duration of each fault, in seconds.
 fn run_chaos_round(seconds: u64, script: &[(u64, Fault, u64)]) -> Result<()> {
     let script = script.iter().map(|(at, fault, duration)| ScheduledFault {
         at: Duration::from_secs(*at),

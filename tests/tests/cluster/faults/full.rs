@@ -118,7 +118,8 @@ fn too_small_cluster_fails_close_before_the_deadline() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Writes files of `size` bytes into the new directory `name` until a write fails. Returns their number.
+/// Writes files of `size` bytes into the new directory `name` until a write fails. Returns their
+/// number.
 fn fill(mount: &Mount, name: &str, size: usize) -> Result<u64> {
     fs::create_dir(mount.join(name))?;
     for count in 0..1000 {
@@ -258,7 +259,8 @@ patient.flush()";
             .find(|path| path.starts_with(&format!("/{name}.uncommitted-")))
             .with_context(|| format!("{name} is not in {entries}"))?;
         cluster.dfsctl_ok(&["trash", "restore", saved, "--to", &format!("/{name}.saved")])?;
-        // A periodic commit may have found room for the first pages, which are then in the file itself.
+        // A periodic commit may have found room for the first pages, which are then in the file
+        // itself.
         let saved = fs::read(reader.join(format!("{name}.saved")))?;
         let committed = fs::read(reader.join(name))?;
         let lost = (0..SIZE).filter(|at| {

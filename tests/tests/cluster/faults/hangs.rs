@@ -512,7 +512,8 @@ fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
     require::root()?;
     let mut cluster = Cluster::builder().faults().start()?;
     let mut mount = cluster.mount()?;
-    // A thread of the killed process that is stuck in the kernel has the same effect as this descriptor.
+    // A thread of the killed process that is stuck in the kernel has the same effect as this
+    // descriptor.
     let pid = mount.process().pid().expect("is running");
     let process = pidfd_open(
         Pid::from_raw(pid.cast_signed()).expect("not zero"),
@@ -532,7 +533,8 @@ fn killed_mount_whose_device_stays_open_is_disconnected() -> Result<()> {
     })?;
     // Attributes that the kernel has cached must not make the dead mount look alive.
     fs::metadata(mount.path())?;
-    // Waits for the exit. The kernel fails a request with EIO if a dying thread is the one to receive it.
+    // Waits for the exit. The kernel fails a request with EIO if a dying thread is the one to
+    // receive it.
     mount.process_mut().kill()?;
     let errno = files::errno(fs::create_dir(mount.join("d")));
     ensure!(

@@ -52,8 +52,9 @@ fn writes_succeed_and_high_latency_is_reported() -> Result<()> {
     cluster.finish([])
 }
 
-/// With timeouts that are too short for the round trip, each candidate would start a new term before
-/// the votes of its last one arrive. The simulation checks the duration of a failover, in virtual time.
+/// With timeouts that are too short for the round trip, each candidate would start a new term
+/// before the votes of its last one arrive. The simulation checks the duration of a failover, in
+/// virtual time.
 #[test]
 fn failover_takes_few_elections_at_high_latency() -> Result<()> {
     let mut cluster = start()?;

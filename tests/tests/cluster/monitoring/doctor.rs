@@ -1,7 +1,7 @@
 //! `dfsctl doctor`: its checks under injected failures, and the secrecy of its support bundle.
 //!
-//! doctor also reports the processes and mounts of concurrent tests, so the assertions select checks
-//! by object.
+//! doctor also reports the processes and mounts of concurrent tests, so the assertions select
+//! checks by object.
 
 use std::{
     fs::{self, File, Permissions},

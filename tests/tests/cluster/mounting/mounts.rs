@@ -756,8 +756,8 @@ fn umount_helper_waits_for_closed_files_and_reports_failures() -> Result<()> {
     let helper = helpers.join("umount.dfs");
     symlink(bins::path("mount.dfs")?, &helper)?;
 
-    // umount(8) finds the helper under this name if it is called as by systemd. It sees a private /sbin, and unmounts only the
-    // copy of the mount in its own namespace.
+    // umount(8) finds the helper under this name if it is called as by systemd. It sees a private
+    // /sbin, and unmounts only the copy of the mount in its own namespace.
     let wrapper = helpers.join("umount.fuse.dfs");
     let script = "#!/bin/sh\necho helper\nexec /sbin/umount.dfs \"$@\"\n";
     files::sh(&format!("printf %s '{script}' >\"$1\""), &[&wrapper])?;

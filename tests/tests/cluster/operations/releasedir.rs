@@ -37,8 +37,8 @@ pub(super) fn abandoned_listings_do_not_leak(case: &mut Case) -> Result<()> {
     let before = resident_kib()?;
     abandon_listings(500)?;
     let after = resident_kib()?;
-    // A listing of 300 names takes about 45 KiB, so 500 of them would exceed this limit if they were
-    // kept.
+    // A listing of 300 names takes about 45 KiB, so 500 of them would exceed this limit if they
+    // were kept.
     ensure!(after < before + 10 * 1024, "{before} KiB, then {after} KiB");
     ensure!(files::names(&dir)?.len() == 300);
     case.finish([mount])

@@ -281,7 +281,8 @@ fn small_read_moves_little_data_with_and_without_its_node() -> Result<()> {
     ensure!(case.encode("4+2")? == 1);
     let (holder, _) = case.first_chunk_of("f")?;
     case.mount.remount()?;
-    // Returns the requests of the mount, the bytes that it has received, and those that nodes have read.
+    // Returns the requests of the mount, the bytes that it has received, and those that nodes have
+    // read.
     let read_page = |case: &ErasureFixture, page: usize, down: &[&str]| -> Result<[usize; 3]> {
         let counters = || -> Result<[usize; 3]> {
             Ok([
@@ -361,8 +362,8 @@ fn rebuilding_reads_k_chunks_per_stripe() -> Result<()> {
     let mut case = ErasureFixture::start(builder.faults(), 8)?;
     case.write("f", 48 * SMALL)?;
     let stripes = usize::try_from(case.encode("4+2")?)?;
-    // Placement is random. The two fullest nodes have at least a quarter of all members, and thus both have one
-    // of some stripe.
+    // Placement is random. The two fullest nodes have at least a quarter of all members, and thus
+    // both have one of some stripe.
     let mut nodes = Vec::new();
     for name in (1..=8).map(storage) {
         nodes.push((case.cluster.replicas(&name)?.len(), name));

@@ -104,14 +104,16 @@ fn preload_clock_library(cluster: &mut Cluster) -> Result<File> {
     Ok(File::create(dir.join("offset"))?)
 }
 
-/// Creates the top-level directory `probe`, and returns the time of that in nanoseconds since the epoch.
+/// Creates the top-level directory `probe`, and returns the time of that in nanoseconds since the
+/// epoch.
 fn read_cluster_time(cluster: &Cluster, probe: &str) -> Result<u64> {
     cluster.dfsctl_ok(&["mkdir", probe])?;
     let root: Value = serde_json::from_str(&cluster.dfsctl_ok(&["stat", "/", "--json"])?)?;
     root["mtime_ns"].as_u64().context("the mtime of the root")
 }
 
-/// Waits until cluster time is `years` ahead, and checks that a pass over `/kept` then removes nothing.
+/// Waits until cluster time is `years` ahead, and checks that a pass over `/kept` then removes
+/// nothing.
 fn ensure_kept_after_jump(cluster: &Cluster, years: u64) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed()? + Duration::from_secs(years * YEAR_S);
     let now_ns = u64::try_from(now.as_nanos())?;
@@ -120,8 +122,8 @@ fn ensure_kept_after_jump(cluster: &Cluster, years: u64) -> Result<()> {
         probes += 1;
         read_cluster_time(cluster, &format!("/probe-{years}-{probes}")).is_ok_and(|ns| ns >= now_ns)
     })?;
-    // The next regular pass over `/kept` is more than a day away, but a new setting starts one at once.
-    // The pass over the sentinel starts later, so it does not end earlier.
+    // The next regular pass over `/kept` is more than a day away, but a new setting starts one at
+    // once. The pass over the sentinel starts later, so it does not end earlier.
     let sentinel = format!("/sentinel-{years}");
     let days = format!("{}d", 30 + years);
     cluster.dfsctl_ok(&["policy", "set", "/kept", "--expire-after", &days, "--yes"])?;
@@ -141,7 +143,8 @@ fn clock_that_jumps_by_a_year_expires_nothing() -> Result<()> {
         .faults()
         .expect_log("cluster time is ahead")
         .build()?;
-    // Cluster time is the median clock of the nodes, so the clock of the leader alone would not move it.
+    // Cluster time is the median clock of the nodes, so the clock of the leader alone would not
+    // move it.
     let offset = preload_clock_library(&mut cluster)?;
     cluster.start_all()?;
     let mut mount = cluster.mount()?;

@@ -1,7 +1,7 @@
-//! Applies random writes, moves, clones, snapshots, restores and policy changes to a cluster with two
-//! storage classes. At each checkpoint, once the background work has ended, every file must have the
-//! model's content and be stored as the policy of its path says, unless health names it. Files in
-//! snapshots must have at least that redundancy.
+//! Applies random writes, moves, clones, snapshots, restores and policy changes to a cluster with
+//! two storage classes. At each checkpoint, once the background work has ended, every file must
+//! have the model's content and be stored as the policy of its path says, unless health names it.
+//! Files in snapshots must have at least that redundancy.
 //!
 //! The seed determines the operations, but not how they interleave with the background work.
 //! `DFS_TEST_CASES` sets the number of seeds.
@@ -21,7 +21,8 @@ use super::erasure::{SMALL, converting};
 
 const CHECKPOINTS: usize = 3;
 const OPERATIONS_PER_CHECKPOINT: usize = 30;
-/// The cluster's chunk size in bytes, which is also the size of the smallest chunks that are encoded.
+/// The cluster's chunk size in bytes, which is also the size of the smallest chunks that are
+/// encoded.
 const CHUNK_BYTES: usize = SMALL;
 const FILE_SIZES: [usize; 3] = [10_000, CHUNK_BYTES, 2 * CHUNK_BYTES + 10_000];
 /// The storage nodes have these classes in turn.
@@ -144,8 +145,8 @@ impl PolicyModel {
         self.cluster.dfsctl_ok(&args).map(drop)
     }
 
-    /// Returns the JSON output of a command. Its exit code is ignored, because `explain` fails if a busy
-    /// machine makes a node respond slowly.
+    /// Returns the JSON output of a command. Its exit code is ignored, because `explain` fails if a
+    /// busy machine makes a node respond slowly.
     fn query(&self, line: &str) -> Result<Value> {
         let args: Vec<&str> = line.split(' ').chain(["--json"]).collect();
         let output = self.cluster.dfsctl(&args)?;
@@ -326,7 +327,8 @@ impl PolicyModel {
     }
 
     fn check(&mut self) -> Result<()> {
-        // `wait encoded` also waits for the deletion of all excess replicas, with or without erasure coding.
+        // `wait encoded` also waits for the deletion of all excess replicas, with or without
+        // erasure coding.
         for state in ["placed", "encoded", "replicated"] {
             self.dfsctl(&format!("wait {state} --timeout 90s"))?;
         }
@@ -350,7 +352,8 @@ impl PolicyModel {
                     .extend(chunks);
             }
         }
-        // A stripe takes at least two chunks of one subvolume, so each subvolume may have one left over.
+        // A stripe takes at least two chunks of one subvolume, so each subvolume may have one left
+        // over.
         for (policy, chunks) in unencoded {
             ensure!(
                 chunks.len() <= self.count_subvolumes_with(policy),
@@ -366,7 +369,8 @@ impl PolicyModel {
     fn check_snapshot_redundancy(&self, snapshot: &ModelSnapshot) -> Result<()> {
         let ModelSnapshot { dir, name, files } = snapshot;
         for path in files.keys() {
-            // A file that was deleted before its directory became a subvolume belongs to an enclosing one.
+            // A file that was deleted before its directory became a subvolume belongs to an
+            // enclosing one.
             let owners = DIRECTORIES
                 .iter()
                 .filter(|owner| is_within(path, owner) && is_within(owner, dir));
@@ -400,8 +404,8 @@ impl PolicyModel {
         dirs.len()
     }
 
-    /// Checks every chunk of a file against the policy of its path. Returns the ids of those that the
-    /// policy would encode, but that have its number of replicas instead.
+    /// Checks every chunk of a file against the policy of its path. Returns the ids of those that
+    /// the policy would encode, but that have its number of replicas instead.
     fn check_storage(&self, path: &str) -> Result<Vec<String>> {
         let policy = self.effective_policy(path);
         let mut unencoded = Vec::new();

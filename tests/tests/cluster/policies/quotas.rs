@@ -139,7 +139,8 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
     cluster.finish([mount])
 }
 
-/// Restores the only entry of the trash to `/saved`, once `mount` has put it there, and returns its content.
+/// Restores the only entry of the trash to `/saved`, once `mount` has put it there, and returns its
+/// content.
 fn saved_fragment(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
     File::open(mount.path())?.sync_all()?;
     let listed = cluster.dfsctl_ok(&["trash", "list", "--json"])?;
@@ -238,8 +239,9 @@ fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
     let mut mount = cluster.mount()?;
     let other = cluster.mount()?;
     let data = files::noise(1, CHUNK + 7);
-    // No other writer can take the space of an accepted write, but an administrator can. The shell starts
-    // first, because a new process would close its copy of the descriptor, and so commit the file.
+    // No other writer can take the space of an accepted write, but an administrator can. The shell
+    // starts first, because a new process would close its copy of the descriptor, and so commit the
+    // file.
     let mut admin = cluster.admin_command(Path::new("sh"))?;
     admin.args([
         "-c",

@@ -297,8 +297,8 @@ fn namespace_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Runs each case through `mount` without a pause. A sync must then succeed, and `mount` and `other`
-/// must show the same tree as the local directory.
+/// Runs each case through `mount` without a pause. A sync must then succeed, and `mount` and
+/// `other` must show the same tree as the local directory.
 fn check_at_full_speed(mount: &Path, other: &Path, scratch: &Path) -> Result<()> {
     let number = Cell::new(0);
     let config = Config {

@@ -151,8 +151,8 @@ pub(crate) fn change_sample_tree(data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Changes a large tree in small ways, and checks the bytes that `transfer` then sends. The limits are for
-/// a change of metadata, and for an overwrite of 4 KiB.
+/// Changes a large tree in small ways, and checks the bytes that `transfer` then sends. The limits
+/// are for a change of metadata, and for an overwrite of 4 KiB.
 pub(crate) fn ensure_transfers_are_incremental(
     source: &Site,
     [metadata_limit, overwrite_limit]: [u64; 2],
@@ -804,7 +804,8 @@ fn sites_do_not_become_targets_of_each_other() -> Result<()> {
     secondary.finish()
 }
 
-/// Makes the empty source of a mirror a target without asking the other site, as `dfsctl` 0.3.0 does.
+/// Makes the empty source of a mirror a target without asking the other site, as `dfsctl` 0.3.0
+/// does.
 async fn make_target_unchecked(cluster: &Cluster) -> Result<()> {
     let credentials = Credentials::load(&cluster.credentials_file("admin"))?;
     let options = Options::new(vec![cluster.meta_addresses()], credentials);

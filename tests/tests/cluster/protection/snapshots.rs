@@ -718,7 +718,8 @@ fn snapshots_under_writes_are_consistent_and_never_change() -> Result<()> {
         Ok(())
     };
 
-    // The log becomes fragmented enough to be rewritten with the extents that the snapshots contain.
+    // The log becomes fragmented enough to be rewritten with the extents that the snapshots
+    // contain.
     const APPENDS: u64 = 32;
     for number in 0..APPENDS {
         WriterStep::Append(files::noise(number, RECORD)).perform(&dirs[0])?;

@@ -1,5 +1,5 @@
-//! Names and attributes that mounts and their kernels cache under leases, and their recall by changes
-//! through other mounts. No test waits for a change to become visible.
+//! Names and attributes that mounts and their kernels cache under leases, and their recall by
+//! changes through other mounts. No test waits for a change to become visible.
 
 use std::{
     fs,
@@ -307,8 +307,8 @@ fn no_stale_data_while_cluster_is_down() -> Result<()> {
     );
     let report = thread::scope(|scope| {
         let reporting = scope.spawn(|| report(&mount));
-        // A report takes seconds without a cluster, and an unused mount would be idle by then. Unlike a
-        // lookup, this call does not wait for the cluster.
+        // A report takes seconds without a cluster, and an unused mount would be idle by then.
+        // Unlike a lookup, this call does not wait for the cluster.
         while !reporting.is_finished() {
             ensure!(mount.path().exists());
             thread::sleep(Duration::from_millis(100));

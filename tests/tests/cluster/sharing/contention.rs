@@ -1,4 +1,5 @@
-//! Directories that several mounts change at once: what their operations cost, and that they stay coherent.
+//! Directories that several mounts change at once: what their operations cost, and that they stay
+//! coherent.
 
 use std::{
     fs,
@@ -18,7 +19,8 @@ use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 use super::coherence::wait_leased;
 use crate::monitoring::metrics::{MetricsPage, start_with_metrics};
 
-/// Makes `dirs`, which are one directory as three or more mounts see it, contended. It is left as it was.
+/// Makes `dirs`, which are one directory as three or more mounts see it, contended. It is left as
+/// it was.
 pub(crate) fn contend(dirs: &[PathBuf]) -> Result<()> {
     for (number, dir) in dirs.iter().cycle().take(45).enumerate() {
         let path = dir.join(format!("contending{number}"));
@@ -43,8 +45,9 @@ impl BusyDirectory {
 
     /// Like [`Self::start`], for tests that count requests.
     ///
-    /// The leases from before the contention end only with their term. Until then every change recalls the
-    /// directory's attributes from the other mounts, which costs one more request for each operation.
+    /// The leases from before the contention end only with their term. Until then every change
+    /// recalls the directory's attributes from the other mounts, which costs one more request for
+    /// each operation.
     fn start_in_steady_state() -> Result<Self> {
         let busy = Self::start()?;
         let contended_at = Instant::now();
@@ -70,7 +73,8 @@ impl BusyDirectory {
         })
     }
 
-    /// Lets the mounts take turns at `operation`, and returns the requests to the leader for each call.
+    /// Lets the mounts take turns at `operation`, and returns the requests to the leader for each
+    /// call.
     fn requests_per_call(&self, operation: impl Fn(&Path, usize) -> Result<()>) -> Result<f64> {
         const CALLS: usize = 300;
         let requests = || -> Result<f64> {
@@ -115,7 +119,8 @@ fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
     let unlink = busy.requests_per_call(|dir, call| {
         Ok(fs::remove_file(dir.join(((call + 1) % 300).to_string()))?)
     })?;
-    // A mount asks the leader if it cannot tell which system call it serves, as when the caller is preempted.
+    // A mount asks the leader if it cannot tell which system call it serves, as when the caller is
+    // preempted.
     ensure!(
         create < 2.8 && read < 1.8 && unlink < 2.8,
         "{create}, {read}, {unlink}"
@@ -227,7 +232,8 @@ fn lock_file_of_a_frozen_mount_is_not_taken_twice_unnoticed() -> Result<()> {
 fn lock_file_of_a_frozen_mount_is_not_taken_twice_unnoticed_across_a_failover() -> Result<()> {
     let mut busy = BusyDirectory::start_with(Cluster::builder().metas(3).faults())?;
     for is_taken_first in [true, false] {
-        // No program may be started while the lock file is open: it would close a copy of the descriptor.
+        // No program may be started while the lock file is open: it would close a copy of the
+        // descriptor.
         let leader = busy.cluster.leader()?;
         busy.mounts.iter().try_for_each(wait_leased)?;
         contend(&busy.dirs)?;
@@ -321,7 +327,8 @@ fn extended_attributes_are_cached_until_they_change() -> Result<()> {
             ["GetXattr", "ListXattr"].map(|method| page.sum("dfs_rpc_requests_total", method));
         Ok(counts.iter().sum())
     };
-    // Direct system calls: in the time that a program takes to start on a busy machine, the lease can end.
+    // Direct system calls: in the time that a program takes to start on a busy machine, the lease
+    // can end.
     let show = || -> Result<Vec<u8>> {
         let mut buffer = [0; 64];
         let length = listxattr(&read, &mut buffer)?;
@@ -334,7 +341,8 @@ fn extended_attributes_are_cached_until_they_change() -> Result<()> {
     let before = requests()?;
     ensure!(show()? == b"first");
     ensure!(requests()? == before);
-    // Requests are not counted again: if this recall is slow, the reader gets no new lease for a while.
+    // Requests are not counted again: if this recall is slow, the reader gets no new lease for a
+    // while.
     setxattr(&written, "user.a", b"second", XattrFlags::empty())?;
     ensure!(show()? == b"second");
     cluster.finish(mounts)

@@ -122,8 +122,8 @@ fn isolated_node_stops_serving_after_the_bound() -> Result<()> {
 
 #[test]
 fn remote_changes_invalidate_cached_names_and_content() -> Result<()> {
-    /// `stale` plus `attr_timeout`. A call that starts this long after a commit must see it, however
-    /// long the call itself takes.
+    /// `stale` plus `attr_timeout`. A call that starts this long after a commit must see it,
+    /// however long the call itself takes.
     const BOUND: Duration = Duration::from_secs(3);
 
     let mut cluster = Cluster::builder().metas(3).start()?;

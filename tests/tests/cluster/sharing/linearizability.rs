@@ -21,7 +21,8 @@ use super::{coherence::wait_leased, contention::contend};
 use crate::posix::rename::renameat2;
 
 const MOUNTS: u64 = 3;
-/// Each round uses a new directory. Every third one is contended from the start, and so has brief leases.
+/// Each round uses a new directory. Every third one is contended from the start, and so has brief
+/// leases.
 const ROUNDS: u64 = 25;
 const CALLS_PER_ROUND: u64 = 40;
 const NAMES: u64 = 3;
@@ -125,7 +126,8 @@ impl Process {
                     no_replace: true,
                     exchange: false,
                 };
-                // The kernel itself decides a replacing rename whose two lookups find the same inode.
+                // The kernel itself decides a replacing rename whose two lookups find the same
+                // inode.
                 let to = names.join(to.to_string());
                 let rename = || done(renameat2(&path, &to, libc::RENAME_NOREPLACE));
                 self.record(DIRECTORY, call, rename)

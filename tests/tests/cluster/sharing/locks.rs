@@ -452,8 +452,8 @@ fn lock_wait_is_interruptible() -> Result<()> {
     flock(&a, libc::LOCK_EX)?;
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGKILL] {
         let mut child = waiting(&two)?;
-        // The child also waits for the mount while `exec` closes the files that it has inherited. It
-        // may still ignore SIGINT then, and would go on to wait for the lock for ever.
+        // The child also waits for the mount while `exec` closes the files that it has inherited.
+        // It may still ignore SIGINT then, and would go on to wait for the lock for ever.
         wait::until("the process runs flock", || {
             std::fs::read_to_string(format!("/proc/{}/comm", child.id()))
                 .is_ok_and(|name| name == "flock\n")

@@ -161,8 +161,9 @@ fn pages_beyond_the_end_are_readable_after_a_remote_truncation_and_an_append() -
             file.sync_all()?;
         }
         let read = |offset, length| readers::read(&file, ReadMethod::Sendfile, offset, length);
-        // The mount drops those pages in the background, and only fsync(2) waits for that. A read that
-        // overlaps it may be interrupted (see "Limitations" in `docs/semantics.md`), but gets no zeros.
+        // The mount drops those pages in the background, and only fsync(2) waits for that. A read
+        // that overlaps it may be interrupted (see "Limitations" in `docs/semantics.md`), but gets
+        // no zeros.
         match read(18_000, 10) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted && !is_synced => {}
             beyond_the_end => ensure!(beyond_the_end?.is_empty()),
@@ -337,7 +338,8 @@ fn commit_that_advances_outlasts_the_timeout() -> Result<()> {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::builder().delay_proxies().start()?;
     let mount = cluster.mount_with(&format!("timeout={}s", TIMEOUT.as_secs()))?;
-    // A first commit fetches the ids and the placement that any later one needs before its first step.
+    // A first commit fetches the ids and the placement that any later one needs before its first
+    // step.
     files::write(&mount.join("first"), b"x")?;
     let file = File::create(mount.join("scattered"))?;
     for index in 0..EXTENTS {

@@ -1,13 +1,13 @@
-//! Applies random system calls to descriptors that three mounts keep open for one file, while another
-//! thread calls stat(2) on it, and checks every read against `docs/semantics.md`.
+//! Applies random system calls to descriptors that three mounts keep open for one file, while
+//! another thread calls stat(2) on it, and checks every read against `docs/semantics.md`.
 //!
-//! The calls of a sequence are made one at a time, and no mount commits in the background, so the order
-//! of the commits is known. It is not known when a mount notices one. The model therefore keeps, for each
-//! mount, every content that it may still show, and reduces these to one at an `open`, a lock or an
-//! `fsync`. Between those, each page of the kernel may be of another content.
+//! The calls of a sequence are made one at a time, and no mount commits in the background, so the
+//! order of the commits is known. It is not known when a mount notices one. The model therefore
+//! keeps, for each mount, every content that it may still show, and reduces these to one at an
+//! `open`, a lock or an `fsync`. Between those, each page of the kernel may be of another content.
 //!
-//! Sequences are numbered, and the number determines their calls. `DFS_TEST_FULL_SIZE=1` runs 5,000 of
-//! them without a time limit, and `DFS_TEST_CASES` sets any other number.
+//! Sequences are numbered, and the number determines their calls. `DFS_TEST_FULL_SIZE=1` runs 5,000
+//! of them without a time limit, and `DFS_TEST_CASES` sets any other number.
 
 use std::{
     fs::{self, File},
@@ -92,7 +92,8 @@ struct MountModel {
     views: Vec<Vec<u8>>,
     /// The smallest size to which another mount has truncated the file since then.
     truncated_to: Option<usize>,
-    /// Whether another mount has ever shortened the file, so that the kernel may have an older size.
+    /// Whether another mount has ever shortened the file, so that the kernel may have an older
+    /// size.
     was_shortened: bool,
 }
 
@@ -115,8 +116,8 @@ impl MountModel {
             .any(|edit| matches!(edit, Edit::Append(_)))
     }
 
-    /// Whether a read may be interrupted, as a limitation in the documentation states. It has been interrupted
-    /// `interruptions` times before, and all its attempts have taken `duration`.
+    /// Whether a read may be interrupted, as a limitation in the documentation states. It has been
+    /// interrupted `interruptions` times before, and all its attempts have taken `duration`.
     fn may_interrupt_read(&self, interruptions: u32, duration: Duration) -> bool {
         let has_stalled = duration >= STALL_MIN * interruptions.max(1);
         let is_at_risk = self.truncated_to.is_some()
@@ -298,8 +299,8 @@ impl Sequence {
         self.trace.push(format!("  {kind:?}: {call}"));
     }
 
-    /// Commits the appends of `host`. A change at an offset would do that only if it reached them, which
-    /// depends on the commits that the mount has noticed.
+    /// Commits the appends of `host`. A change at an offset would do that only if it reached them,
+    /// which depends on the commits that the mount has noticed.
     fn settle_appends(&mut self, host: usize) -> Result<()> {
         if self.model.mounts[host].has_uncommitted_append() {
             self.fsync(host)

@@ -30,7 +30,8 @@ fn signal_storage(cluster: &mut Cluster, signal: i32) -> Result<()> {
     (1..=3).try_for_each(|node| cluster.node(&format!("storage-{node}")).signal(signal))
 }
 
-/// Publishes a file by rename while the storage nodes are frozen, so that all changes stay in the log.
+/// Publishes a file by rename while the storage nodes are frozen, so that all changes stay in the
+/// log.
 fn log_changes(cluster: &mut Cluster, dir: &Path) -> Result<()> {
     signal_storage(cluster, SIGSTOP)?;
     files::write(&dir.join("new"), b"logged")?;
@@ -42,8 +43,9 @@ fn log_changes(cluster: &mut Cluster, dir: &Path) -> Result<()> {
 
 /// Creates a directory under the name that the file of [`log_changes`] had first.
 ///
-/// If the mount has renewed its session while that file was open, the leader knows the name as reserved.
-/// mkdir would then fail, and so would the removal of `dir`. A rename ends the reservation.
+/// If the mount has renewed its session while that file was open, the leader knows the name as
+/// reserved. mkdir would then fail, and so would the removal of `dir`. A rename ends the
+/// reservation.
 fn take_logged_name(dir: &Path) -> Result<()> {
     fs::create_dir(dir.join("taken"))?;
     Ok(fs::rename(dir.join("taken"), dir.join("new"))?)

@@ -57,8 +57,8 @@ impl ServerChannels {
         })
     }
 
-    /// Sends the encoded `message` to the server that has the RPC `path`, and waits for the response
-    /// headers. Retries if the connection was closed.
+    /// Sends the encoded `message` to the server that has the RPC `path`, and waits for the
+    /// response headers. Retries if the connection was closed.
     async fn call(&mut self, path: &'static str, message: &[u8]) -> Result<Option<RpcError>> {
         let is_storage = path.contains("StorageService") || path.contains("ReplicationService");
         let channel = if is_storage {

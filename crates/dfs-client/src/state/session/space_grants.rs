@@ -377,7 +377,8 @@ impl SpaceGrants {
         is_assumed
     }
 
-    /// Gives up all grants, because a quota has changed or the session has expired, and asks for new ones.
+    /// Gives up all grants, because a quota has changed or the session has expired, and asks for
+    /// new ones.
     pub(crate) fn revoke(&self) {
         let mut state = self.state.lock();
         state.revoked = state.reports;
@@ -456,7 +457,8 @@ impl SpaceGrants {
         state.answered = report.number;
         let mut grants = grants.into_iter();
         for reported in &report.wire.accounts {
-            // A leader of release 0.2.0 grants nothing, and checks space only at the upload and commit.
+            // A leader of release 0.2.0 grants nothing, and checks space only at the upload and
+            // commit.
             let grant = grants.next().unwrap_or_else(|| v1::SpaceGrant {
                 limit: reported.used + reported.wanted + reported.pool().slack_max(),
                 ..v1::SpaceGrant::default()
@@ -480,7 +482,8 @@ impl SpaceGrants {
     }
 }
 
-/// A part of a grant that is set aside for changes that the client has accepted. The default is empty.
+/// A part of a grant that is set aside for changes that the client has accepted. The default is
+/// empty.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceCharge {
     source: Option<(Arc<SpaceGrants>, SpacePool)>,

@@ -15,8 +15,8 @@ use crate::{
     records::{CHANGE_INDEX, ChangeEvent, ChangeKey, DENTRIES, EXTENTS, INODES, LINKS},
 };
 
-/// The epoch in which each version in the history was written, by its table, its encoded key and the
-/// epoch in which it was retired.
+/// The epoch in which each version in the history was written, by its table, its encoded key and
+/// the epoch in which it was retired.
 type RetiredVersions = BTreeMap<(TableId, Vec<u8>, SnapshotId), SnapshotId>;
 
 pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Violations) {
@@ -104,8 +104,8 @@ fn check_retirements(
     }
 }
 
-/// The index lists the addition of every version of a directory entry that is newer than a snapshot.
-/// A pending reclaim will visit all other additions.
+/// The index lists the addition of every version of a directory entry that is newer than a
+/// snapshot. A pending reclaim will visit all other additions.
 fn check_additions(
     state: &CoreState,
     tree: &CurrentTree,

@@ -49,8 +49,8 @@ pub(super) fn check(state: &CoreState, tree: &CurrentTree, violations: &mut Viol
     );
 }
 
-/// A mirror is that of a subvolume, which has the snapshots that it needs. A snapshot without a name is
-/// the base of a target.
+/// A mirror is that of a subvolume, which has the snapshots that it needs. A snapshot without a
+/// name is the base of a target.
 fn check_mirrors(state: &CoreState, violations: &mut Violations) {
     let subvolumes = state.subvolumes();
     for root in state.mirrors().roots() {

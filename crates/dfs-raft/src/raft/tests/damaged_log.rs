@@ -17,8 +17,8 @@ async fn leader_with_unreadable_entry_sends_a_snapshot_and_restarts() {
     group.open_session().await;
     group.stop(2).await;
     group.open_session_with(MARKER).await;
-    // The leader first probes the middle of its log, possibly with a request that it has read before
-    // the damage. That request must not contain the entry.
+    // The leader first probes the middle of its log, possibly with a request that it has read
+    // before the damage. That request must not contain the entry.
     for _ in 0..45 {
         group.open_session().await;
     }

@@ -1,4 +1,5 @@
-//! A node keeps the entries that a new leader lacks until the storage nodes have confirmed that leader.
+//! A node keeps the entries that a new leader lacks until the storage nodes have confirmed that
+//! leader.
 
 use dfs_fsm::Command;
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
@@ -17,8 +18,8 @@ use crate::{
     wal::LogStore,
 };
 
-/// A group whose leader lacks the last entry of the node `keeper`. The disks are the same whether the
-/// entry has never reached the others or they were rolled back.
+/// A group whose leader lacks the last entry of the node `keeper`. The disks are the same whether
+/// the entry has never reached the others or they were rolled back.
 struct Divergence {
     group: Group,
     leader: usize,

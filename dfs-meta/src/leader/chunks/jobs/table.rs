@@ -301,7 +301,8 @@ impl JobTable {
         Duration::try_from_secs_f64(bytes as f64 / bytes_per_s).ok()
     }
 
-    /// Applies the current limits and refills the token buckets. Call this before a round of planning.
+    /// Applies the current limits and refills the token buckets. Call this before a round of
+    /// planning.
     pub(crate) fn refill(&mut self, limits: RepairLimits, now: Instant) {
         self.limits = limits;
         // A small limit must not be rounded down to 0, which would mean no limit.
@@ -422,8 +423,9 @@ impl JobTable {
     }
 
     /// Accepts the result of a compaction or stripe job, at most once, and suspends its timeout.
-    /// Returns `None` unless `node` is running the job and the job has not timed out. The caller must
-    /// [finish](Self::finish) an accepted job, or [have it verified](Self::begin_verification).
+    /// Returns `None` unless `node` is running the job and the job has not timed out. The caller
+    /// must [finish](Self::finish) an accepted job, or [have it
+    /// verified](Self::begin_verification).
     pub(crate) fn accept_result(&mut self, node: NodeId, id: u64, now: Instant) -> Option<Job> {
         let chunk = self
             .running_derivations(node)

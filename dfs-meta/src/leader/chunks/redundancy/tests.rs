@@ -33,8 +33,8 @@ const NODES: u32 = 5;
 const SSD: StorageClass = StorageClass::SSD;
 const HDD: StorageClass = StorageClass::HDD;
 const HOUR_S: u32 = 3600;
-/// The cluster time as of which [`FollowingReports`] judges the age of chunks. Random histories have
-/// chunks from before and after it.
+/// The cluster time as of which [`FollowingReports`] judges the age of chunks. Random histories
+/// have chunks from before and after it.
 const CLASS_TIME_S: u32 = 40 * HOUR_S;
 
 fn chunk(n: u8) -> ChunkId {
@@ -137,8 +137,8 @@ impl FollowingReports {
     }
 }
 
-/// Five nodes, a replication factor of three, a write quorum of one, and a subvolume. The first three
-/// nodes have the class `ssd`, and the others `hdd`.
+/// Five nodes, a replication factor of three, a write quorum of one, and a subvolume. The first
+/// three nodes have the class `ssd`, and the others `hdd`.
 struct Cluster {
     state: MetaState,
     now_ns: i64,
@@ -682,7 +682,8 @@ fn files_depend_on_a_class_that_has_all_their_live_replicas() {
     assert!(report.to_move(None).eq([chunk(3)]));
 }
 
-/// Checks which chunks are trash on `hdd`, and that all others up to chunk 5 are to leave that class.
+/// Checks which chunks are trash on `hdd`, and that all others up to chunk 5 are to leave that
+/// class.
 #[track_caller]
 fn assert_trash(cluster: &Cluster, reports: &mut FollowingReports, expected: &[u8]) {
     reports.verify(&cluster.state);

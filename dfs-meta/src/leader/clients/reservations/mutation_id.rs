@@ -15,8 +15,8 @@ pub struct MutationId {
 impl MutationId {
     /// Returns whether the session has cached the outcome of the mutation.
     ///
-    /// No check of the leader may reject such a request. It is a retry after a lost response, and its
-    /// client would take a change that has happened for one that has failed.
+    /// No check of the leader may reject such a request. It is a retry after a lost response, and
+    /// its client would take a change that has happened for one that has failed.
     #[must_use]
     pub fn is_applied(self, metadata: &MetaState) -> bool {
         let session = metadata.cluster().session(self.session);

@@ -27,7 +27,8 @@ use dfs_lease::DentryName;
 use dfs_proto::v1;
 use dfs_types::{InodeId, SessionId};
 
-/// Number of used names that are remembered, at 24 bytes each. After that, every name counts as used.
+/// Number of used names that are remembered, at 24 bytes each. After that, every name counts as
+/// used.
 const USED_NAMES_MAX: usize = 200_000;
 
 /// The state of a session whose reservations have not all been restored.

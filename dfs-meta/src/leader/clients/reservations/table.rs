@@ -25,8 +25,9 @@
 //!
 //! # Removed trees
 //!
-//! `RemoveTree` ignores the reservations below its directory, as `rm -r` ignores open files. No name
-//! can be reserved there afterwards, and the first commit of a reserved file fails with `NotFound`.
+//! `RemoveTree` ignores the reservations below its directory, as `rm -r` ignores open files. No
+//! name can be reserved there afterwards, and the first commit of a reserved file fails with
+//! `NotFound`.
 //!
 //! # Renewals
 //!
@@ -87,8 +88,8 @@ use crate::leader::{LeaderError, LeaderSettings, clients::shares::share_usage};
 const SESSION_RESERVATIONS_MAX: usize = 1 << 16;
 /// Maximum number of reservations over all sessions. One takes about 400 bytes, and at most 1,200.
 const RESERVATIONS_MAX: usize = 1 << 18;
-/// Number of reservations that a session, or a restricted credential, gets even if others have filled
-/// the table.
+/// Number of reservations that a session, or a restricted credential, gets even if others have
+/// filled the table.
 const GUARANTEED_RESERVATIONS: usize = LOCAL_RESERVATIONS_MAX;
 /// For the limits above, a reservation counts as one more for every this many bytes of its name and
 /// its ACL.
@@ -618,8 +619,8 @@ impl ReservationTable {
         }
     }
 
-    /// Returns whether `file` would take its name from an uncommitted file that the sticky bit protects.
-    /// The state machine applies the same rule, but knows only committed files.
+    /// Returns whether `file` would take its name from an uncommitted file that the sticky bit
+    /// protects. The state machine applies the same rule, but knows only committed files.
     fn replaces_sticky_reservation(
         &self,
         metadata: &MetaState,
@@ -877,8 +878,8 @@ impl ReservationTable {
         listed.iter().filter(is_unknown).collect()
     }
 
-    /// Restores a reservation that `session` has listed, if that is allowed. Adds its inode to `lost` if
-    /// another session may have had the name in the meantime.
+    /// Restores a reservation that `session` has listed, if that is allowed. Adds its inode to
+    /// `lost` if another session may have had the name in the meantime.
     pub fn restore(
         &mut self,
         metadata: &MetaState,
@@ -900,7 +901,8 @@ impl ReservationTable {
         }
     }
 
-    /// Records that the list of `session` is reconciled, and that the reservations for `lost` are lost.
+    /// Records that the list of `session` is reconciled, and that the reservations for `lost` are
+    /// lost.
     pub fn finish_renewal(
         &mut self,
         metadata: &MetaState,
@@ -1022,7 +1024,8 @@ impl ReservationTable {
         self.holds.get(&session)?.get(&ino)
     }
 
-    /// Returns whether `session` may add `reservation`, or replace the one that it has for the inode.
+    /// Returns whether `session` may add `reservation`, or replace the one that it has for the
+    /// inode.
     fn has_room(
         &self,
         metadata: &MetaState,
@@ -1184,7 +1187,8 @@ pub fn prefetch_reservation(metadata: &MetaState, session: SessionId, request: &
     }
 }
 
-/// Returns how many times a reservation counts towards the limits. An inherited ACL takes up to 4 KB.
+/// Returns how many times a reservation counts towards the limits. An inherited ACL takes up to 4
+/// KB.
 fn weight_of(reservation: &NameReservation) -> usize {
     1 + (reservation.name.len() + reservation.access_acl.len()) / BYTES_PER_RESERVATION
 }
@@ -1200,8 +1204,8 @@ pub fn denied_commit() -> v1::FileCommit {
     v1::FileCommit::from(&FileCommit::new(DENIED_INODE))
 }
 
-/// If `error` is the result of a commit that the leader has substituted, returns the code and the message
-/// for the client.
+/// If `error` is the result of a commit that the leader has substituted, returns the code and the
+/// message for the client.
 #[must_use]
 pub fn explain_refusal(error: &ApplyError) -> Option<(ErrorCode, &'static str)> {
     match error {

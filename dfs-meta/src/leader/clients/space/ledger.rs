@@ -227,8 +227,8 @@ impl SpaceLedger {
         grants.map(|grant| grant.limits.len()).sum()
     }
 
-    /// Begins a report of `session`, and ends its grants for all pools but the `listed` ones. Returns
-    /// false if a later report has overtaken this one, which must then be ignored.
+    /// Begins a report of `session`, and ends its grants for all pools but the `listed` ones.
+    /// Returns false if a later report has overtaken this one, which must then be ignored.
     pub(super) fn begin_report(
         &mut self,
         session: SessionId,
@@ -434,7 +434,8 @@ impl SpaceLedger {
         spare / (SLACK_DIVISOR * (holders + 1))
     }
 
-    /// Returns whether `pool` has so much free space that one more session would get the full slack.
+    /// Returns whether `pool` has so much free space that one more session would get the full
+    /// slack.
     pub(super) fn is_roomy(&mut self, pool: SpacePool, free: &[FreeSpace], now: Instant) -> bool {
         let available = self.unpromised_min(free, now);
         self.slack(free, available, now) >= pool.slack_max()
@@ -534,7 +535,8 @@ impl SpaceLedger {
         }
         Shortage {
             limit: free.limit,
-            // A full share does not mean that the cluster is full, and uploads in progress will free it.
+            // A full share does not mean that the cluster is full, and uploads in progress will
+            // free it.
             may_retry: total <= free.amount || free.limit.is_share(),
             holder: largest.map(|(_, session)| session),
         }

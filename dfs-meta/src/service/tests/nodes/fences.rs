@@ -9,8 +9,8 @@ use crate::{
     test_support::{append_chunks, new_file},
 };
 
-/// Starts a cluster in which a tenant has committed a chunk with replicas on the first two of three nodes.
-/// No node has stored or reported it.
+/// Starts a cluster in which a tenant has committed a chunk with replicas on the first two of three
+/// nodes. No node has stored or reported it.
 async fn start_with_claimed_chunk() -> (TestCluster, FakeStorageNodes, ChunkId) {
     let cluster = TestCluster::start_with_all_features(fast_settings()).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
@@ -45,7 +45,8 @@ async fn restart_without(cluster: &TestCluster, nodes: &mut FakeStorageNodes, ch
     for node in &mut nodes.0[..2] {
         node.incarnation += 1;
         node.register().await;
-        // The response to the first heartbeat asks for the list of chunks, and the second one carries it.
+        // The response to the first heartbeat asks for the list of chunks, and the second one
+        // carries it.
         node.heartbeat().await;
         node.heartbeat().await;
     }

@@ -293,8 +293,8 @@ impl ThreadWorkload {
                 let indexes = deadline.limit((0..self.empty_files).cycle());
                 self.time_each("open", indexes, |path| File::open(path))
             }
-            // The attributes are cached, and an unprivileged process cannot prevent that: a dfs mount
-            // may answer even `AT_STATX_FORCE_SYNC` from its own cache.
+            // The attributes are cached, and an unprivileged process cannot prevent that: a dfs
+            // mount may answer even `AT_STATX_FORCE_SYNC` from its own cache.
             BenchTest::Stat => {
                 let indexes = deadline.limit((0..self.empty_files).cycle());
                 self.time_each("stat", indexes, |path| fs::symlink_metadata(path))

@@ -362,7 +362,8 @@ fn read_log(log: &LogFile) -> io::Result<String> {
             "it does not belong to the user of the process",
         ));
     }
-    // This omits a partial line, which may have lost the name that identifies its value as a secret.
+    // This omits a partial line, which may have lost the name that identifies its value as a
+    // secret.
     read_tail(file, 0, LOG_TAIL_BYTES)
 }
 

@@ -2,8 +2,8 @@
 //!
 //! The depth of the checks depends on the credentials. An administrator sends a status request to
 //! every node. A client can list neither the nodes nor their health, so it opens TCP connections to
-//! the metadata nodes and to the storage nodes that hold a sample of its files. Without credentials,
-//! only the ports of the metadata nodes are checked.
+//! the metadata nodes and to the storage nodes that hold a sample of its files. Without
+//! credentials, only the ports of the metadata nodes are checked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -89,8 +89,8 @@ pub(super) async fn check(
     (checker.checks, ClusterFindings { admin, versions })
 }
 
-/// Accumulates the results of the checks that contact the cluster. A step that cannot continue fails
-/// with the reason for skipping the rest.
+/// Accumulates the results of the checks that contact the cluster. A step that cannot continue
+/// fails with the reason for skipping the rest.
 #[derive(Default)]
 struct ClusterChecker {
     checks: Vec<Check>,
@@ -240,8 +240,9 @@ impl ClusterChecker {
         Ok(AdminFindings { status, events })
     }
 
-    /// Returns the software release by node name. For an administrator, this also requests the status
-    /// of each node, which detects a hung process and a port that belongs to another program.
+    /// Returns the software release by node name. For an administrator, this also requests the
+    /// status of each node, which detects a hung process and a port that belongs to another
+    /// program.
     async fn check_metadata_ports(&mut self) -> BTreeMap<String, String> {
         let code = DoctorCode::MetadataPort;
         if self.meta_addresses.is_empty() {
@@ -331,7 +332,8 @@ async fn connect(address: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the addresses of the storage nodes that hold the first files in the credential's subtree.
+/// Returns the addresses of the storage nodes that hold the first files in the credential's
+/// subtree.
 async fn sample_storage_addresses(dfs: &Connection) -> Result<BTreeSet<String>, dfs_client::Error> {
     let scope = dfs.options().credentials.credential().scope;
     let prefix = format!("{}/", scope.path.as_str().trim_end_matches('/'));

@@ -75,7 +75,8 @@ impl LoadedCredentials {
         &self.credentials
     }
 
-    /// Checks the content, the mode and the expiry at `now_ns`, in nanoseconds since the Unix epoch.
+    /// Checks the content, the mode and the expiry at `now_ns`, in nanoseconds since the Unix
+    /// epoch.
     pub(super) fn check(&self, now_ns: i64) -> [Check; 3] {
         let credential = self.credentials.credential();
         let mut message = format!("{} holds {credential}", self.path.display());

@@ -1,9 +1,9 @@
 //! Removes secrets from the text that enters a support bundle.
 //!
 //! The primary defense is that the bundle never reads key material: it is assembled from a fixed
-//! list of sources, and dfs does not log secrets. These rules cover secrets that reach such a source
-//! anyway. They work line by line, because a log tail can start in the middle of a PEM block, and
-//! they prefer removing too much.
+//! list of sources, and dfs does not log secrets. These rules cover secrets that reach such a
+//! source anyway. They work line by line, because a log tail can start in the middle of a PEM
+//! block, and they prefer removing too much.
 
 use serde_json::Value;
 
@@ -22,8 +22,8 @@ const SECRET_NAMES: [&str; 9] = [
     "authorization",
     "cookie",
 ];
-/// Length from which a run of base64 or hexadecimal digits may be a key. The ids of clusters, chunks
-/// and requests are shorter.
+/// Length from which a run of base64 or hexadecimal digits may be a key. The ids of clusters,
+/// chunks and requests are shorter.
 const ENCODED_LENGTH_MIN: usize = 40;
 
 /// Returns whether the value of the option or field `name` is a secret.

@@ -1,8 +1,8 @@
 //! Draws one frame of `top`.
 //!
 //! The layout is designed for 80 x 24. A smaller terminal loses the charts and then columns. Only
-//! the 16 named colors are used, on the default background, so that light and dark themes both work,
-//! and no information is conveyed by color alone.
+//! the 16 named colors are used, on the default background, so that light and dark themes both
+//! work, and no information is conveyed by color alone.
 
 use dfs_admin_views::{
     exit::ExitStatus,

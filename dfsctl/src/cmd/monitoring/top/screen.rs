@@ -57,8 +57,8 @@ impl Drop for Screen {
 }
 
 /// Starts a thread that reads input events until the receiver is dropped or an error was delivered.
-/// The thread is not joined, because crossterm does not return from reading a terminal that has hung
-/// up.
+/// The thread is not joined, because crossterm does not return from reading a terminal that has
+/// hung up.
 pub(super) fn read_events() -> io::Result<mpsc::Receiver<io::Result<Event>>> {
     let (sender, receiver) = mpsc::channel(INPUT_QUEUE_MAX);
     thread::Builder::new().name("input".into()).spawn(move || {

@@ -186,9 +186,10 @@ async fn restore_whole(
 
 /// Receives the part in a temporary subvolume beside `to`, and then moves it.
 ///
-/// Whoever may write to the parent can give the temporary name to another directory at any time. The directory is
-/// therefore checked once, and then addressed only by its inode. Otherwise the last steps would delete the snapshots,
-/// the quota and the policy of whichever subvolume has the name by then.
+/// Whoever may write to the parent can give the temporary name to another directory at any time.
+/// The directory is therefore checked once, and then addressed only by its inode. Otherwise the
+/// last steps would delete the snapshots, the quota and the policy of whichever subvolume has the
+/// name by then.
 async fn restore_part(
     out: Output,
     dfs: &Connection,
@@ -273,8 +274,8 @@ async fn find(dfs: &Connection, dir: InodeId, name: &[u8]) -> Result<Option<Inod
     }
 }
 
-/// Restores into the directory `root`, which must be empty or have an interrupted restore. Errors call it
-/// `path`. Counts the paths that are not restored exactly in `losses`.
+/// Restores into the directory `root`, which must be empty or have an interrupted restore. Errors
+/// call it `path`. Counts the paths that are not restored exactly in `losses`.
 async fn receive(
     out: Output,
     dfs: &Connection,

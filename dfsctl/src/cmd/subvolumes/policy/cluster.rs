@@ -1,11 +1,11 @@
-//! The defaults of the cluster: `policy set`, `policy list` and `policy remove` with `--cluster`, and their
-//! hidden aliases.
+//! The defaults of the cluster: `policy set`, `policy list` and `policy remove` with `--cluster`,
+//! and their hidden aliases.
 //!
-//! Each setting has its own request. All are checked and confirmed before the first is applied, so a refused
-//! setting changes nothing.
+//! Each setting has its own request. All are checked and confirmed before the first is applied, so
+//! a refused setting changes nothing.
 //!
-//! JSON: [`ClusterDefaults`], or a `ClusterPreview` for a dry run. An alias prints the document that its
-//! module describes.
+//! JSON: [`ClusterDefaults`], or a `ClusterPreview` for a dry run. An alias prints the document
+//! that its module describes.
 
 use std::time::Duration;
 
@@ -234,8 +234,8 @@ impl ClusterEdit {
                 ..v1::PreviewPolicyRequest::default()
             }
         };
-        // The classes change after the erasure coding, so the present ones must be able to hold the stripes
-        // too. A leader of release 0.2.0 refuses this request, but it has no classes.
+        // The classes change after the erasure coding, so the present ones must be able to hold the
+        // stripes too. A leader of release 0.2.0 refuses this request, but it has no classes.
         if erasure.is_some() && ClusterStatus::fetch(dfs).await?.storage_classes.in_use {
             LifecyclePreview::fetch(out, dfs, class_check(before.classes, false)).await?;
         }

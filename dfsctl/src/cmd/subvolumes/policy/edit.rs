@@ -1,7 +1,8 @@
 //! A change of the policy of one directory: its requests, and its effect on existing files.
 //!
-//! A leader of release 0.2.0 refuses `PreviewPolicy` and the fields for storage classes and expiry. They
-//! are therefore sent only if such a setting changes or is in effect, which it cannot be under that leader.
+//! A leader of release 0.2.0 refuses `PreviewPolicy` and the fields for storage classes and expiry.
+//! They are therefore sent only if such a setting changes or is in effect, which it cannot be under
+//! that leader.
 
 use std::{fmt, time::Duration};
 
@@ -76,11 +77,12 @@ impl PolicyEdit {
         })
     }
 
-    /// Makes the change end a suspension of expiry, if an expiry is `given` and there is one in the directory
-    /// or in one of `subvolumes` below it.
+    /// Makes the change end a suspension of expiry, if an expiry is `given` and there is one in the
+    /// directory or in one of `subvolumes` below it.
     ///
-    /// Repeating the time in effect only confirms it. If that time became the directory's own setting, the
-    /// directory would stop following the enclosing one, and a tenant could no longer change its lifecycle rule.
+    /// Repeating the time in effect only confirms it. If that time became the directory's own
+    /// setting, the directory would stop following the enclosing one, and a tenant could no longer
+    /// change its lifecycle rule.
     pub(super) fn confirming_expiry(
         mut self,
         given: Option<Expiry>,
@@ -140,8 +142,8 @@ impl PolicyEdit {
                 .preview(dfs, before, after)
                 .await;
         }
-        // The leader checks the scheme as if it were the cluster's, and the files give the space. Turning
-        // it off needs no check until the subvolume exists.
+        // The leader checks the scheme as if it were the cluster's, and the files give the space.
+        // Turning it off needs no check until the subvolume exists.
         let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
         let checked = ErasureRequest {
             subvolume: 0,
@@ -175,8 +177,8 @@ impl PolicyEdit {
         })
     }
 
-    /// Has the leader check that the storage classes can satisfy the policy. If the expiry changes, also
-    /// lists the files that would expire now.
+    /// Has the leader check that the storage classes can satisfy the policy. If the expiry changes,
+    /// also lists the files that would expire now.
     pub(super) async fn check_lifecycle(
         &self,
         out: Output,
@@ -192,8 +194,8 @@ impl PolicyEdit {
         Ok(Some(preview))
     }
 
-    /// Describes the replicas and trash entries that the change deletes. `info` is the subvolume, if the
-    /// directory is one by now.
+    /// Describes the replicas and trash entries that the change deletes. `info` is the subvolume,
+    /// if the directory is one by now.
     async fn losses(
         &self,
         dfs: &Connection,
@@ -219,7 +221,8 @@ impl PolicyEdit {
         Ok(losses)
     }
 
-    /// Asks for confirmation if the change deletes replicas or trash entries of the subvolume `info`.
+    /// Asks for confirmation if the change deletes replicas or trash entries of the subvolume
+    /// `info`.
     pub(super) async fn confirm_losses(
         &self,
         out: Output,
@@ -298,7 +301,8 @@ impl fmt::Display for PolicyEdit {
     }
 }
 
-/// Returns the request with the settings that differ, so that it keeps a concurrent change of the others.
+/// Returns the request with the settings that differ, so that it keeps a concurrent change of the
+/// others.
 fn update_request(
     subvolume: u32,
     before: SubvolumePolicy,

@@ -12,8 +12,8 @@ use super::{DENIED, Deployment, expect, init, mount_client};
 /// The exit code of `dfsctl status` for the health `WARN`.
 const HEALTH_WARNING: i32 = 9;
 
-/// Runs a shell command as root of the machine `name`: its files are in their standard places, and no
-/// variable names credentials.
+/// Runs a shell command as root of the machine `name`: its files are in their standard places, and
+/// no variable names credentials.
 fn run_on(site: &Deployment, name: &str, code: i32, line: &str) -> Result<Output> {
     let script = format!(
         "for dir in etc var/lib; do

@@ -1,4 +1,5 @@
-//! The bucket in the archive of a release: two objects, an open multipart upload and a lifecycle rule.
+//! The bucket in the archive of a release: two objects, an open multipart upload and a lifecycle
+//! rule.
 
 use std::{collections::BTreeMap, fs, net::TcpStream};
 
@@ -97,7 +98,8 @@ impl RecordedBucket {
         Ok(())
     }
 
-    /// Checks the rule of [`Self::write_rule`]. The gateway shows it only while its policy is in effect.
+    /// Checks the rule of [`Self::write_rule`]. The gateway shows it only while its policy is in
+    /// effect.
     pub(super) fn check_rule(&self, cluster: &Cluster) -> Result<()> {
         let client = BucketClient::connect(cluster, &self.access_key)?;
         let rules = client.send("GET", "?lifecycle=", &[], b"")?;
@@ -134,7 +136,8 @@ impl HttpResponse {
     }
 }
 
-/// Sends requests for the bucket with curl, because `object_store` can neither list uploads nor set rules.
+/// Sends requests for the bucket with curl, because `object_store` can neither list uploads nor set
+/// rules.
 struct BucketClient<'a> {
     cluster: &'a Cluster,
     access_key: &'a AccessKey,
@@ -151,8 +154,9 @@ impl<'a> BucketClient<'a> {
         })
     }
 
-    /// Sends a request for `target`, which is the part of the URL after the bucket. Older versions of curl
-    /// sign the query as it is, so its parameters must be sorted, and each must have an equals sign.
+    /// Sends a request for `target`, which is the part of the URL after the bucket. Older versions
+    /// of curl sign the query as it is, so its parameters must be sorted, and each must have an
+    /// equals sign.
     fn send(
         &self,
         method: &str,

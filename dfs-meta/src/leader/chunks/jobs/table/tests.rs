@@ -1,5 +1,5 @@
-//! Trims in the job table, and their exclusion of other jobs. The tests of the repair and compaction
-//! planners cover the other kinds.
+//! Trims in the job table, and their exclusion of other jobs. The tests of the repair and
+//! compaction planners cover the other kinds.
 
 use super::*;
 use crate::leader::chunks::jobs::spec::{CopySpec, TrimSpec};

@@ -431,7 +431,8 @@ fn host_takes_a_replica_in_place_of_one_that_is_leaving() {
 
 #[test]
 fn member_shares_a_host_rather_than_crowd_a_rack() {
-    // A stripe of 4+2 is on the nodes 1 to 5. Node 6 shares a host with node 5, and node 7 is emptier.
+    // A stripe of 4+2 is on the nodes 1 to 5. Node 6 shares a host with node 5, and node 7 is
+    // emptier.
     let mut fixture = fixture_with_classes("ssd:a ssd:b ssd:c ssd:d ssd:e ssd:e ssd:f");
     for (node, rack) in fixture
         .nodes

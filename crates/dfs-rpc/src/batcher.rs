@@ -1,8 +1,8 @@
-//! Combines concurrent writes into one request.
+//! Combines concurrent chunk writes into one request, so that small chunks share a round trip.
 //!
-//! A batch has no task. It is a future that the callers in it share: whichever of them is polled
-//! drives it, and it is cancelled when the last of them is. A lone caller therefore sends its
-//! request itself.
+//! No task is spawned for a batch. A batch is a future that its callers share: whichever caller is
+//! polled drives the batch, and the batch is cancelled when its last caller is. A lone caller
+//! therefore sends its request itself.
 
 use std::{
     fmt,
@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 
 use crate::transport::FRAMED_DATA_BYTES_MAX;
 
-/// The chunks of a write or a batch. A batch stays within the limits of one frame.
+/// The size of a write or a batch. A batch must fit into one request on a framed connection (see
+/// `transport::FramedConnection`).
 #[derive(Clone, Copy, Debug)]
 pub struct BatchSize {
     /// Number of chunks.
@@ -47,7 +48,7 @@ struct OpenBatch<K, W, R> {
 /// Collects writes `W` with equal keys `K` into batches, and returns a reply `R` to each.
 pub struct WriteBatcher<K, W, R> {
     writes_max: usize,
-    /// At most one for each key.
+    /// The batches that may still accept writes, at most one for each key.
     open: Mutex<Vec<OpenBatch<K, W, R>>>,
 }
 

@@ -30,15 +30,16 @@ pub const TOKEN_PREFIX: &str = "dfs1-";
 /// Length of the checksum that detects a token that was copied incompletely.
 const CHECKSUM_BYTES: usize = 4;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Duration of a failed [`probe`]. The leader runs one during `CheckJoin`, so it is below
-/// `RPC_TIMEOUT`.
+/// Maximum duration of a [`probe`]. The leader runs a probe while it handles `CheckJoin`, so this
+/// must be below `RPC_TIMEOUT`.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF: BackoffPolicy = BackoffPolicy {
     initial: Duration::from_millis(100),
     max: Duration::from_secs(1),
 };
 
-/// The text is not a join token. The message does not repeat it, because most of it may be valid.
+/// The text is not a join token. The message does not repeat the text, which may contain most of a
+/// valid secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "cannot use the token: it is incomplete or mistyped; copy the whole line that `dfsctl token \
@@ -81,11 +82,12 @@ impl fmt::Debug for TokenSecret {
 pub struct JoinToken {
     /// `host:port` of the metadata nodes.
     pub meta_addresses: Vec<String>,
-    /// The authority that must have certified these nodes.
+    /// The certificate authority that must have signed the certificates of these nodes.
     pub authority: Fingerprint,
     /// Proves to the cluster that an administrator has authorized the join.
     pub secret: TokenSecret,
-    /// The role that the token grants. The cluster goes by its own record.
+    /// The role that the token grants. The cluster ignores this field, and uses its own record of
+    /// the token.
     pub role: Role,
 }
 
@@ -161,7 +163,8 @@ impl JoinToken {
         self.certify(&key, name, timeout).await
     }
 
-    /// Asks the leader whether this machine fits into the cluster. Sets the secret of `request`.
+    /// Asks the leader to check, before the join, that this machine could join the cluster as
+    /// `request` describes it. Fills in the token's secret.
     ///
     /// # Errors
     /// Those of [`JoinToken::join`], or `AlreadyExists` if the name or the address belongs to

@@ -238,7 +238,8 @@ impl LeaderClient {
         self.endpoints.update_voters(addresses)
     }
 
-    /// Switches to another endpoint, because the current one responds but must not be trusted.
+    /// Switches to another endpoint. For a caller that gets responses from the current endpoint,
+    /// but has found that it must not trust them.
     pub fn rotate(&self) {
         self.endpoints.skip_current();
     }
@@ -449,9 +450,10 @@ impl LeaderClient {
 
     /// Returns `address` if that node is the leader.
     ///
-    /// The probe renews a session that does not exist, which only a leader with a quorum can tell.
-    /// It must not read an inode: a new leader holds such reads back until the clients that write
-    /// behind have sent it their logs, and those clients would be waiting for their own probes.
+    /// The probe renews a session that does not exist. Only a leader with a quorum responds to that
+    /// with `SessionExpired`. A probe that read an inode could deadlock: a new leader delays such
+    /// reads until the clients with write-behind have sent it their queued changes, and those
+    /// clients would still be waiting for their own probes to find that leader.
     async fn probe(&self, address: Arc<str>) -> Option<Arc<str>> {
         let channel = self.channels.get(&address).ok()?;
         let request = Request::new(RenewSessionRequest::default().encode_to_vec().into());
@@ -461,8 +463,8 @@ impl LeaderClient {
     }
 }
 
-/// Returns the encoded [`GetAttrRequest`] for the root: the cheapest read that every client
-/// credential may make.
+/// Returns the encoded [`GetAttrRequest`] for the root: the cheapest read that any client
+/// credential is allowed to make.
 fn get_root_request() -> Bytes {
     let ino = InodeId::ROOT.0;
     GetAttrRequest { ino }.encode_to_vec().into()

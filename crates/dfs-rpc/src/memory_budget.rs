@@ -34,7 +34,8 @@ struct Accounting {
     used: AtomicU64,
     peak: AtomicU64,
     grants: AtomicU64,
-    /// Common to a budget and its shares.
+    /// The number of waiting requests. A budget and the budgets from its `share` method use the
+    /// same counter.
     waiters: Arc<AtomicUsize>,
 }
 
@@ -79,9 +80,10 @@ impl MemoryBudget {
         Self::with_waiters(bytes, Arc::default())
     }
 
-    /// Creates a budget of `bytes` that limits one user of this budget. That user acquires from
-    /// both, and joins the permits with [`MemoryPermit::with_share`]. A request that waits for the
-    /// share also makes this budget [contended](Self::is_contended).
+    /// Creates a *share*: a budget of `bytes` that limits one user of this budget. That user
+    /// acquires a permit from the share and a permit from this budget, and joins them with
+    /// [`MemoryPermit::with_share`]. A request that waits for the share also makes this budget
+    /// [contended](Self::is_contended).
     #[must_use]
     pub fn share(&self, bytes: u64) -> Self {
         Self::with_waiters(bytes, self.shared.waiters.clone())
@@ -123,8 +125,8 @@ impl MemoryBudget {
         self.shared.peak.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of permits granted so far, without forced ones. It tells a waiter whether
-    /// its queue advances.
+    /// Returns the number of permits granted so far, not counting those from `force`. A waiter can
+    /// use it to see whether the queue advances.
     #[must_use]
     pub fn grants(&self) -> u64 {
         self.shared.grants.load(Ordering::Relaxed)

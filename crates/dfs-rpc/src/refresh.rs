@@ -1,8 +1,8 @@
 //! Keeps the credentials of a process current by polling the metadata leader.
 //!
-//! The leader decides when certificates are renewed. The same response carries revocations, new
-//! authorities and new capability keys, so every process, including each metadata node, learns of
-//! them in the same way.
+//! The leader decides when certificates are renewed. The same response carries the *trust bundle*
+//! (the certificate authorities, the revoked credentials and the keys that sign chunk
+//! capabilities), so every process, including each metadata node, learns of them in the same way.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -21,8 +21,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between the polls of a client whose trust bundle is known to be current.
 const CLIENT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// A client polls if it has not learned the leader's bundle version for this long. Sessions are
-/// renewed more often with the default lease.
+/// A client polls if it has not learned the leader's bundle version for this long. With the default
+/// session lease, session renewals announce the version more often than this.
 const VERSION_AGE_MAX: Duration = Duration::from_secs(11);
 /// A client with a short-lived certificate polls this many times in its remaining lifetime.
 const POLLS_BEFORE_EXPIRY: u32 = 4;
@@ -32,7 +32,7 @@ const POLLS_BEFORE_EXPIRY: u32 = 4;
 pub struct LeaderAnnouncement {
     /// The version of the trust bundle.
     pub bundle_version: u64,
-    /// The addresses of the voters; empty if the leader does not vouch for them yet.
+    /// The addresses of the metadata voters; empty if the leader cannot confirm them yet.
     pub meta_addresses: Vec<String>,
 }
 
@@ -71,8 +71,9 @@ pub async fn refresh(
 }
 
 /// Calls [`refresh`] at once and then periodically, until the future is dropped. It also watches
-/// the credentials file for the result of `dfsctl join`. A client adopts that only once the leader
-/// rejects it, because its session and its uncommitted chunks belong to the current credential.
+/// the credentials file for the result of `dfsctl join`. A client adopts a new credential from the
+/// file only once the leader rejects the current one, because its session and its uncommitted
+/// chunks belong to the current credential.
 pub async fn keep_fresh(credentials: &Credentials, leader: &LeaderClient) -> Infallible {
     run(credentials, leader, None).await
 }
@@ -106,7 +107,9 @@ async fn run(
             Ok(()) => {
                 last_error = None;
                 if let Some(announcements) = &mut announcements {
-                    // A rotation waits until the next poll has confirmed the new authority.
+                    // If this poll has brought a certificate from a new authority, poll again at
+                    // once. The leader's rotation of the authority waits for the poll that confirms
+                    // the certificate.
                     if credentials.refresh_request().signed_by == signed_by {
                         wait_until_due(credentials, announcements).await;
                     }
@@ -171,7 +174,8 @@ async fn reload(credentials: &Credentials, leader: &LeaderClient) {
     match spawn_blocking(move || reloading.reload()).await {
         Ok(Ok(true)) => {
             tracing::info!("now using the credential {}", credentials.credential());
-            // This is how a server whose metadata nodes are all gone learns of the present ones.
+            // If all metadata nodes that a server knew have been replaced, the reloaded file is how
+            // it learns the addresses of the new nodes.
             leader.update_voters(&credentials.meta_addresses());
         }
         Ok(Err(error)) => tracing::debug!(%error, "cannot reload the credentials"),

@@ -9,8 +9,9 @@
 //! certificate of the cluster's authority belongs to the cluster.
 //!
 //! While the authority is rotated, a process has one certificate per authority, all for the same
-//! key, and presents all of them. A peer accepts it if it trusts any one. No process therefore
-//! depends on the order in which the others learn of the rotation.
+//! key, and presents all of them. A peer accepts the process if it trusts any one of these
+//! authorities. No process therefore depends on the order in which the others learn of the
+//! rotation.
 
 mod access_key;
 mod acknowledgement;

@@ -39,8 +39,8 @@ pub type ReplyFuture<'a> = BoxFuture<'a, Result<Reply, RpcError>>;
 
 /// The RPCs that a server implements.
 pub trait RpcService: Send + Sync + 'static {
-    /// Serves a request that has passed the RPC table, usually with [`serve`]. Returns `None` if
-    /// the server does not implement `method`.
+    /// Serves a request that the transport has already authorized, usually with [`serve`]. Returns
+    /// `None` if the server does not implement `method`.
     fn route(
         self: Arc<Self>,
         method: &'static RpcMethod,
@@ -124,7 +124,7 @@ impl Call {
         Self { method, message }
     }
 
-    /// Returns the RPC's row of the RPC table.
+    /// Returns the description of the RPC: its path, who may call it, and its properties.
     #[must_use]
     pub fn method(&self) -> &'static RpcMethod {
         self.method
@@ -140,7 +140,8 @@ impl Call {
     ///
     /// # Errors
     /// See [`codec::decode_request`].
-    // Inlined into the `match` of a service, the instances would form one huge function.
+    // If the instances of this generic function were inlined into the `match` of a service, they
+    // would form one huge function.
     #[inline(never)]
     pub fn unary<'a, Q: Message + Default + 'static, R: Message + 'static, F>(
         self,

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Any local process can connect to an abstract socket, and can bind its name once it is free. The
-//! ticket therefore authenticates the client, and the confirmation authenticates the node.
+//! two sides therefore exchange two secrets over TLS first: the ticket authenticates the client on
+//! the socket, and the confirmation authenticates the node.
 
 use std::{
     fs::File,

@@ -16,8 +16,9 @@ use dfs_proto::status::RpcError;
 use dfs_types::ErrorCode;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-/// The staleness bounds that a client can use. A smaller bound would leave a healthy follower no
-/// margin. The maximum limits how long a partitioned node honors a revoked credential.
+/// The staleness bounds that a client can use. With a smaller bound, even a healthy follower would
+/// often be too far behind. The maximum limits how long a partitioned node honors a revoked
+/// credential.
 pub const STALENESS_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(30);
 

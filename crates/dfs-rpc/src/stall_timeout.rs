@@ -144,9 +144,10 @@ pub struct StallTimeout<'a> {
 }
 
 impl<'a> StallTimeout<'a> {
-    /// Creates a timeout of `limit`, excluding the time that `traffic` spends on data that may be
-    /// queued ahead. That amount is twice the bytes in flight, because a later request may finish
-    /// first, but at least `queued_ahead` bytes.
+    /// Creates a timeout of `limit`, excluding the time that the connections of `traffic` spend on
+    /// data that may be queued ahead of the request. The amount of such data is estimated as twice
+    /// the bytes in flight, because a later request may finish first, and as at least
+    /// `queued_ahead` bytes.
     #[must_use]
     pub fn new(traffic: &'a TrafficCounter, limit: Duration, queued_ahead: u64) -> Self {
         let used = Duration::ZERO;

@@ -1,5 +1,6 @@
-//! Channels and listeners. They are created only here, so every connection is authenticated and
-//! every request passes the RPC table.
+//! gRPC channels and listeners. They are created only here, which guarantees that every connection
+//! is authenticated with TLS, and that every request is checked against the *RPC table*
+//! (`dfs_proto::rpc_table`), the list of which roles may call each RPC.
 
 mod admission;
 mod authorization;
@@ -74,7 +75,8 @@ pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Flow-control window of a connection in bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// The part of that window which streams may fill before the server has agreed to read them.
+/// The part of the connection's window that streams may fill before the server has begun to read
+/// them.
 const UNREAD_BYTES_MAX: u32 = CONNECTION_WINDOW_BYTES - STREAM_WINDOW_BYTES;
 /// A peer that does not acknowledge a ping within this time is considered dead, even if the
 /// connection was never reset.
@@ -119,9 +121,10 @@ impl Channel {
     /// Waits until a stream may send `bytes` that the server may leave unread for a while. Drop the
     /// permit once the server reads the stream.
     ///
-    /// Unread data occupies the flow-control window of the connection. If streams that wait for the
-    /// server's memory filled that window, those that have the memory could not receive the rest of
-    /// their data, and would never release it.
+    /// Unread data occupies the flow-control window of the connection. A storage node does not read
+    /// an upload until it has memory for it. If such waiting uploads filled the window, the uploads
+    /// that already have memory could not send the rest of their data, and would never release that
+    /// memory.
     ///
     /// # Cancel safety
     /// Cancel safe, but cancelling loses the position in the queue.
@@ -135,7 +138,9 @@ impl Channel {
         &self.multiplexer
     }
 
-    /// Accepts the server's offer of a stream for multiplexed calls.
+    /// Opens the long-lived gRPC stream on which small unary calls are sent as messages, which is
+    /// cheaper than one HTTP/2 stream per call. Called when a response shows that the server
+    /// supports it; see the module `multiplex`.
     pub(crate) fn open_multiplexer(&self) {
         self.multiplexer.open(&self.inner);
     }
@@ -202,7 +207,8 @@ pub fn connect_for_chunks(
 
 fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     check_address(address)?;
-    // The scheme keeps tonic from using its own TLS, which cannot renew certificates.
+    // The scheme `http` keeps tonic from using its own TLS, which cannot renew certificates.
+    // `Connector` does the TLS handshake instead.
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     Ok(endpoint
         .map_err(|_| AddressError::Malformed(address.to_owned()))?
@@ -358,9 +364,9 @@ pub fn check_advertised(address: &str) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// Returns a gRPC server builder tuned for chunk streams, which applies the RPC table and runs each
-/// RPC in a tracing span. It must be served with [`incoming`], and usually serves a
-/// [`Router`](crate::server::Router).
+/// Returns a gRPC server builder tuned for chunk streams, which rejects the RPCs that the caller's
+/// credential does not allow, and runs each RPC in a tracing span. It must be served with
+/// [`incoming`], and usually serves a [`Router`](crate::server::Router).
 #[must_use]
 pub fn server() -> Server<Stack<RpcSpanLayer, Stack<AuthorizationLayer, Identity>>> {
     Server::builder()
@@ -409,7 +415,9 @@ pub fn incoming(
     Box::pin(connections.map(|accepted| accepted.map(|(connection, _)| connection)))
 }
 
-/// Like [`incoming`], but also accepts framed connections, and passes each to `serve_framed`.
+/// Like [`incoming`], but also accepts framed connections, and passes each to `serve_framed`. A
+/// framed connection carries small reads and writes in a simple length-prefixed protocol instead of
+/// HTTP/2; see [`FramedConnection`].
 pub fn incoming_with_framed(
     listener: impl Into<Box<dyn Listener>>,
     credentials: &Credentials,
@@ -456,7 +464,7 @@ fn accept_connections(
 
 /// Returns the connections of a listener without TLS, for an HTTP server. Each is closed after
 /// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the
-/// oldest one of the address that has the most.
+/// oldest connection of the source address that has the most connections.
 pub fn incoming_plain(
     listener: impl Into<Box<dyn Listener>>,
     connections_max: usize,

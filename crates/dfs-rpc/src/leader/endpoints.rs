@@ -170,9 +170,9 @@ impl EndpointList {
     /// Switches to `leader`, which has responded to a probe that was sent while `stalled` was
     /// current.
     ///
-    /// This applies even if another call has rotated in the meantime: that rotation was a guess,
-    /// and the calls that still wait for `stalled` must be woken. It does not override a more
-    /// recent confirmation.
+    /// The switch happens even if another call has rotated to the next endpoint in the meantime:
+    /// that rotation was a guess, and the calls that still wait for `stalled` must be woken. It
+    /// does not override a more recent confirmation.
     pub(super) fn confirm_leader(&self, stalled: &CurrentEndpoint, leader: &Arc<str>) {
         self.current.send_if_modified(|current| {
             if current.is_confirmed

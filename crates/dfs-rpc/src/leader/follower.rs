@@ -35,8 +35,8 @@ use crate::{
     unary, with_timeout,
 };
 
-/// Time after which a response is overdue, and the head start of the current node's probe. A frozen
-/// node costs twice this.
+/// Time after which a response is overdue. It is also the time by which the probe of the current
+/// node precedes the probes of the other nodes, so leaving a frozen node takes twice this time.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Minimum interval between attempts to leave the leader, which may be the only reachable node.
 const LEAVE_LEADER_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,7 +49,8 @@ pub struct FollowerClient {
     max_staleness: Duration,
     /// Determines this client's order of the nodes.
     salt: u64,
-    /// The serving node. It is selected by the first read, when the voters are usually known.
+    /// The node that serves this client's reads. The first read selects it, because by then the
+    /// client has usually learned the addresses of all voters.
     current: watch::Sender<Option<Arc<str>>>,
     /// The latest position that a response has reported.
     position: Mutex<LogPosition>,

@@ -1,4 +1,4 @@
-//! The client side of the stream.
+//! The client side of the multiplexed stream, which carries many small unary calls.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,8 @@ pub(crate) struct Multiplexer(Mutex<MultiplexerState>);
 #[derive(Debug, Default)]
 struct MultiplexerState {
     stream: StreamState,
-    /// Ids are not reused by a later stream, on which a cancellation could hit another call.
+    /// The id of the latest call. Ids keep growing when a new stream is opened, because a late
+    /// cancellation of an old call could otherwise cancel a new call with the same id.
     last_id: u64,
 }
 
@@ -171,8 +172,9 @@ impl StreamDriver {
                         drop(caller.send(response));
                     }
                 } else if waiting.is_empty() {
-                    // Takes no further call, and no other stream is opened before this driver is
-                    // gone.
+                    // The stream is idle, so end it. The state `Opening` accepts no further call,
+                    // and keeps another stream from being opened until dropping this driver sets
+                    // `Closed`.
                     *stream = StreamState::Opening;
                     return false;
                 }

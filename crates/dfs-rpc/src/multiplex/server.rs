@@ -1,9 +1,9 @@
-//! The server side of the stream.
+//! The server side of the multiplexed stream, which carries many small unary calls.
 //!
 //! The body of the response drives everything: it reads requests, spawns their handlers, and
 //! collects the results. HTTP/2 polls it only while the client reads, so a client that does not
-//! read gets no further calls handled. Dropping it aborts the handlers, as a reset does for a unary
-//! call.
+//! read gets no further calls handled. Dropping the body aborts the handlers, as an HTTP/2 stream
+//! reset does for a unary call.
 
 use std::{
     collections::BTreeMap,
@@ -47,11 +47,12 @@ const REQUEST_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 256;
 /// No further response is added to a frame of this size.
 const FRAME_BYTES: usize = 8 << 10;
 
-/// A call that has arrived on the stream, and has passed the RPC table.
+/// A call that has arrived on the stream, and that the caller's credential is allowed to make.
 pub struct MultiplexedCall {
     /// The request.
     pub call: Call,
-    /// What a unary call has in its header `dfs-holder`.
+    /// The id of the client's cache lease holder, which a unary call sends in the header
+    /// `dfs-holder`.
     pub holder: Option<u64>,
     /// The extensions of the stream's request, with the [`Caller`].
     pub extensions: Arc<Extensions>,
@@ -83,7 +84,7 @@ pub fn serve(
     }))
 }
 
-/// The result of a call, with the memory that its credential is charged for.
+/// The result of a call, with the memory that counts against the budget of the caller's credential.
 struct Completion {
     response: v1::MultiplexedResponse,
     charges: Vec<Arc<RequestCharge>>,
@@ -112,7 +113,8 @@ impl Completion {
     }
 }
 
-/// Responses that are sent together. They stay charged until HTTP/2 has written them.
+/// Responses that are sent together. Their memory counts against the caller's budget until HTTP/2
+/// has written them.
 #[derive(Default)]
 struct ResponseFrame {
     data: Vec<u8>,

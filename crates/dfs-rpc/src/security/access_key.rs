@@ -1,7 +1,8 @@
 //! S3 access keys.
 //!
-//! An access key is the private key of a client credential. Its id and its secret are derived from
-//! that, so revoking the credential revokes the key, and the leader enforces its scope.
+//! An access key is the private key of a client credential. The access key's id and secret are
+//! derived from that private key. Revoking the credential therefore revokes the access key, and the
+//! credential's restrictions, such as a subtree or read-only access, apply to the access key too.
 
 use std::{fmt, str::FromStr};
 

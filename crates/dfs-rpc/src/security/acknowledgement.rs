@@ -1,7 +1,9 @@
 //! Acknowledgements, with which a storage node proves to the writer what it has stored.
 //!
-//! A writer talks only to the primary of an upload, which could alter the data or invent replicas.
-//! Each node therefore authenticates an [`UploadDigest`] with a key that the primary does not have:
+//! A writer talks only to the primary of an upload, the storage node that forwards the chunks to
+//! the other nodes (the secondaries). The primary could alter the data or report replicas that do
+//! not exist. Each node therefore authenticates an [`UploadDigest`] with a key that no other
+//! storage node has. The keys are derived as follows:
 //!
 //! ```text
 //! root secret            metadata nodes; rotated with the capability key
@@ -9,8 +11,9 @@
 //!        └─ capability   the holder of that write capability, with its placement
 //! ```
 //!
-//! Each level is an HMAC-SHA-256 under the one above. The content is hashed with BLAKE3, because a
-//! sender can forge CRCs, and SHA-256 on every secondary would be too slow on older processors.
+//! Each key is the HMAC-SHA-256 of the node's name or of the capability, under the key above it.
+//! The content is hashed with BLAKE3, because a sender can forge CRCs, and SHA-256 on every
+//! secondary would be too slow on older processors.
 
 use std::fmt;
 

@@ -151,7 +151,8 @@ pub fn import_authority(
     Ok(authority)
 }
 
-/// Returns the part of a complete trust bundle that the holder of `credential` may know.
+/// Returns the part of a complete trust bundle (the cluster's authorities, revocations and
+/// capability keys) that the holder of `credential` may know. Only metadata nodes get all secrets.
 #[must_use]
 pub fn bundle_for(credential: &Credential, bundle: &v1::TrustBundle) -> v1::TrustBundle {
     let role = credential.role;
@@ -297,7 +298,9 @@ impl CertificateIssuer {
     ) -> Result<Vec<Bytes>, AuthorityError> {
         check_credential_name(&credential.name)?;
         let key = SubjectPublicKeyInfo::from_der(public_key)?;
-        // Another encoding of the same key must not yield a certificate with an unrecorded id.
+        // The id is a hash of the encoded key. If the caller used a non-canonical encoding, the
+        // certificate would have another id than the one that the cluster has recorded, so reject
+        // that.
         if CredentialId::of_public_key(&key.subject_public_key_info()) != credential.id {
             return Err(rcgen::Error::CouldNotParseKeyPair.into());
         }
@@ -411,7 +414,8 @@ fn certificate_params(name: &str, now_ns: i64, lifetime: Duration) -> Certificat
     params
 }
 
-/// Converts seconds since the Unix epoch, limited to the range of cluster time.
+/// Converts seconds since the Unix epoch, clamped to the range that fits into an `i64` of
+/// nanoseconds.
 fn date(seconds: i64) -> OffsetDateTime {
     let seconds = seconds.clamp(0, i64::MAX / seconds_to_ns(1));
     OffsetDateTime::from_unix_timestamp(seconds).expect("the year is between 1970 and 2262")

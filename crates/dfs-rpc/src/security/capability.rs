@@ -1,4 +1,5 @@
-//! Capabilities, with which servers authorize the use of a chunk without asking the leader.
+//! Capabilities: signed tokens with which a server authorizes the use of a chunk without asking the
+//! leader, like HDFS block access tokens.
 //!
 //! ```text
 //! | key id u32 | expiry u32 (seconds since the Unix epoch) | HMAC-SHA-256, first 16 bytes |
@@ -30,7 +31,7 @@ pub enum Grant<'a> {
         node: NodeId,
         /// Its `host:port`.
         address: &'a str,
-        /// The limit that the node enforces on them until they are committed.
+        /// The limit that the node enforces on the size of the new chunks until they are committed.
         limit: Option<v1::UploadLimit>,
     },
 }
@@ -88,11 +89,12 @@ impl CapabilityKeys {
         }
     }
 
-    /// Issues a capability that is valid until `expires_ns` in cluster time; with `i64::MAX`, until
-    /// its key is retired. Returns [`Capability::NONE`] in a process that has no keys.
+    /// Issues a capability that is valid until `expires_ns`, by the median clock of the nodes; with
+    /// `i64::MAX`, until its key is retired. Returns [`Capability::NONE`] in a process that has no
+    /// keys.
     ///
-    /// The newest of several keys is not used yet, so every node has a whole rotation period to
-    /// receive it.
+    /// If there are several keys, the second newest signs. Every node thus has a whole rotation
+    /// period to receive a new key before the key is used.
     #[must_use]
     pub fn issue(&self, holder: CredentialId, grant: Grant<'_>, expires_ns: i64) -> Capability {
         let Some((source, key)) = self.keys.get(self.keys.len().saturating_sub(2)) else {
@@ -106,7 +108,8 @@ impl CapabilityKeys {
         Capability(bytes)
     }
 
-    /// Checks that `capability` allows `holder` the operation at `now_ns` in cluster time.
+    /// Checks that `capability` allows `holder` the operation at `now_ns` by the median clock of
+    /// the nodes.
     ///
     /// # Errors
     /// See [`CapabilityError`].

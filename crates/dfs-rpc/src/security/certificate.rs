@@ -1,8 +1,9 @@
 //! The encoding of a credential in an X.509 certificate.
 //!
-//! The name is the common name, and the id is derived from the public key. Role and scope are in a
-//! URI subject alternative name, such as `dfs://client/ro/1000.100/2f64617461`: the role, `ro` or
-//! `rw`, the identity mapping (`trusted`, `root-squash` or `UID.GID`), and the path in hexadecimal.
+//! The name is the common name, and the id is derived from the public key. The role and the scope
+//! (the restrictions of the credential) are in a URI subject alternative name, such as
+//! `dfs://client/ro/1000.100/2f64617461`: the role, `ro` or `rw`, the identity mapping (`trusted`,
+//! `root-squash` or `UID.GID`), and the path in hexadecimal.
 
 use dfs_types::{
     CredentialId,

@@ -31,8 +31,9 @@ use super::{
 };
 use crate::transport::ConnectionRefusals;
 
-/// A private key, its certificates and the trust bundle. Clones share the state, so a renewal
-/// applies to all connections that are made afterwards.
+/// A private key, its certificates and the trust bundle (the cluster's authorities, revocations and
+/// capability keys). Clones share the state, so a renewal applies to all connections that are made
+/// afterwards.
 #[derive(Clone)]
 pub struct Credentials {
     shared: Arc<SharedCredentials>,
@@ -42,7 +43,8 @@ struct SharedCredentials {
     /// `None` if the credentials exist only in memory.
     path: Option<PathBuf>,
     current: RwLock<Arc<VerifiedCredentials>>,
-    /// The median clock minus the boot clock, which does not jump with the local wall clock.
+    /// The median clock of the cluster's nodes minus this machine's boot clock. The boot clock is
+    /// used because it does not jump when the local wall clock is set.
     clock_offset_ns: RwLock<Option<i64>>,
     /// Established connections, which are closed when their peer is no longer trusted.
     connections: Mutex<Vec<(Arc<PeerIdentity>, Weak<ConnectionCutoff>)>>,
@@ -103,7 +105,7 @@ impl Credentials {
     /// # Errors
     /// The file is unreadable or damaged.
     pub fn load(path: &Path) -> Result<Self, CredentialsError> {
-        // A daemon changes its working directory.
+        // Keep an absolute path, because a daemon changes its working directory.
         let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let verified = VerifiedCredentials::stored_at(path, CredentialsFile::read(path)?)?;
         Ok(Self::new(Some(absolute), verified))
@@ -213,8 +215,8 @@ impl Credentials {
         self.current().file.meta_addresses.clone()
     }
 
-    /// Returns whether the trust bundle came from a running cluster, by a join or a refresh. The
-    /// credentials that `dfsctl init` writes have not seen one.
+    /// Returns whether the trust bundle came from a running cluster, by a join or a refresh. This
+    /// is false for the credentials that `dfsctl init` writes.
     #[must_use]
     pub fn has_seen_cluster(&self) -> bool {
         self.current().file.bundle.version != 0
@@ -306,12 +308,13 @@ impl Credentials {
         }
     }
 
-    /// Makes a rotation of the authority wait for `other`, until that is dropped or revoked.
+    /// Makes a rotation of the certificate authority wait for `other` too, until `other` is dropped
+    /// or revoked.
     ///
-    /// The old authority is retired as soon as every registered credential has confirmed a
-    /// certificate from the new one. Credentials that the leader does not track would be locked out
-    /// by that, so these ones confirm only the authorities from which `other` has a certificate
-    /// too.
+    /// The leader retires the old authority as soon as every registered credential has confirmed a
+    /// certificate from the new authority. That would lock out a credential that the leader does
+    /// not track, such as `other`. `self` therefore confirms only the authorities from which
+    /// `other` has a certificate too.
     pub fn add_dependent(&self, other: &Self) {
         let mut dependents = self.shared.dependents.lock();
         dependents.retain(|dependent| dependent.strong_count() > 0);
@@ -377,7 +380,8 @@ impl Credentials {
             identity.expires_ns < response.now_ns && identity.credential.role != Role::Meta;
         self.install(VerifiedCredentials::new(file).map_err(CredentialsError::Inconsistent)?);
         if was_rejected {
-            // Their peers have seen the expired certificate.
+            // The peers of the open connections have seen the expired certificate, and would keep
+            // rejecting requests. New connections present the renewed certificate.
             self.close_connections();
         }
         Ok(true)
@@ -421,7 +425,8 @@ impl Credentials {
         let is_other_credential = new.id != old.id;
         self.install(stored);
         if is_other_credential {
-            // Their peers would keep attributing requests to the former credential.
+            // The peers of the open connections would keep attributing requests to the former
+            // credential.
             self.close_connections();
         }
         Ok(true)

@@ -179,8 +179,8 @@ impl CredentialsFile {
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     }
 
-    /// Returns the certificates to present in a handshake. Those of the authorities follow, so that
-    /// a machine that joins can find the one that its token names.
+    /// Returns the certificates to present in a handshake. The certificates of the authorities come
+    /// last, so that a joining machine can find the authority that its token names.
     pub(super) fn certificate_chain(&self) -> Vec<CertificateDer<'static>> {
         let authorities = self.bundle.authorities.iter();
         self.certificates

@@ -51,8 +51,9 @@ impl ConnectionCutoff {
     }
 }
 
-/// The authenticated sender of a request. It is in the extensions of every request that has passed
-/// the [RPC table](dfs_proto::rpc_table), except for `Join`. Cloning is cheap.
+/// The authenticated sender of a request. It is in the extensions of every request that has been
+/// authorized against the [RPC table](dfs_proto::rpc_table), which lists who may call each RPC,
+/// except for `Join`. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Caller {
     identity: Arc<PeerIdentity>,
@@ -79,7 +80,8 @@ impl Caller {
         }
     }
 
-    /// Checks the expiry of a caller of `Refresh`, the only RPC for which the transport does not.
+    /// Checks the expiry of the caller's certificate. The handler of `Refresh` calls this, because
+    /// that is the only RPC for which the transport accepts an expired certificate.
     ///
     /// # Errors
     /// `Unauthenticated` if the certificate had expired at the handshake, and did so before

@@ -287,8 +287,9 @@ impl Dialer {
     }
 }
 
-/// Presents the certificates that are current when they are sent. A handshake can stall for
-/// seconds, and the authority of those from its start may have been retired by then.
+/// Presents the certificates that are current at the moment when they are sent. A handshake can
+/// stall for seconds, and the authority of the certificates from the start of the handshake may
+/// have been retired by then.
 #[derive(Debug)]
 struct CertificateResolver(Credentials);
 

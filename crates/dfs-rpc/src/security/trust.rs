@@ -124,8 +124,8 @@ impl TrustStore {
         let mut signed_by = Vec::new();
         let mut expires_ns = i64::MAX;
         for certificate in presented.iter().take(PRESENTED_MAX) {
-            // The first certificate may be from an unknown authority, so its claims count only if a
-            // verified certificate repeats them.
+            // The first certificate may be from an unknown authority, so its key and credential
+            // count only if a verified certificate has the same ones.
             let Some(content) = CertificateContent::parse(certificate).filter(|content| {
                 content.public_key == claimed.public_key && content.credential == claimed.credential
             }) else {
@@ -149,9 +149,9 @@ impl TrustStore {
 
     /// Like [`TrustStore::identify`], but rejects revoked credentials and expired certificates.
     ///
-    /// The expiry of a metadata node's certificate is ignored. Its holder has the key of the
-    /// authority and could renew it, and a process whose clock is wrong must reach a metadata node
-    /// to learn the time.
+    /// The expiry of a metadata node's certificate is ignored, for two reasons. A metadata node has
+    /// the key of the authority, and could renew its certificate anyway. And a process whose clock
+    /// is wrong must be able to reach a metadata node to learn the time.
     pub(super) fn authenticate(
         &self,
         presented: &[CertificateDer<'_>],

@@ -1,8 +1,9 @@
 //! Limits on the connections that a server accepts.
 //!
 //! Connections may use five eighths of the descriptor limit. The rest is reserved for files and for
-//! outgoing connections. Unauthenticated connections have their own small share, in which a new one
-//! evicts an old one, so a flood neither displaces authenticated peers nor locks them out.
+//! outgoing connections. Unauthenticated connections have their own small share, in which a new
+//! connection evicts an old one. A flood of connections therefore neither displaces authenticated
+//! peers nor keeps them from connecting.
 
 use std::{
     collections::BTreeMap,
@@ -28,10 +29,12 @@ pub(super) struct ConnectionLimits {
     pub(super) authenticated: usize,
     /// The part of `authenticated` that clients may use. The rest is for nodes and administrators.
     pub(super) clients: usize,
-    /// Of an unrestricted credential, which all machines of a cluster may share.
+    /// The limit for an unrestricted credential. It is high, because all machines of a cluster may
+    /// share one credential.
     pub(super) per_credential: usize,
-    /// Of a tenant or a storage node, which must not be able to fill the server's memory with
-    /// connections.
+    /// The limit for a storage node, or for a credential that is confined to a subtree, is
+    /// read-only or has its user ids mapped. These peers are not trusted, and must not be able to
+    /// fill the server's memory with connections.
     pub(super) per_restricted_credential: usize,
 }
 
@@ -140,9 +143,9 @@ enum SlotKind {
 }
 
 impl ConnectionSlot {
-    /// Charges the connection to `credential`. Returns the counter of request bytes that all its
-    /// connections share. A refusal is recorded in `refusals`, unless the peer can fall back to
-    /// gRPC.
+    /// Counts the connection against the limits of `credential`. Returns the counter of request
+    /// bytes that all connections of the credential share. A refusal is recorded in `refusals`,
+    /// except for a framed connection, whose peer can fall back to gRPC.
     pub(super) fn authenticate(
         &mut self,
         credential: &Credential,
@@ -151,7 +154,9 @@ impl ConnectionSlot {
         now: Instant,
     ) -> Result<Arc<AtomicUsize>, RpcError> {
         let limits = match protocol {
-            // Clients can fall back to gRPC, so they must not use up its connections.
+            // Framed connections (those without HTTP/2) are an optimization: a client can send the
+            // same requests over gRPC. They get half of each limit, so that they leave room for
+            // gRPC.
             Protocol::Framed if credential.role != Role::Storage => self.table.limits.halved(),
             Protocol::Framed | Protocol::Grpc => self.table.limits,
         };

@@ -1,4 +1,6 @@
-//! The server layer that applies the RPC table and bounds the memory of a client's requests.
+//! The server layer that authorizes requests and bounds the memory of a client's requests. It
+//! checks each request against the *RPC table* (`dfs_proto::rpc_table`), which lists the roles that
+//! may call each RPC.
 
 use std::{
     future::{Ready, ready},
@@ -32,11 +34,11 @@ use crate::{
     stall_timeout::TrafficCounter,
 };
 
-/// Bytes per client credential of the messages that are being received, and of those that a service
-/// charges through [`RequestMemory`]. Chunk uploads do not count, because a storage node has its
-/// own budget for them.
+/// The memory budget of one client credential, in bytes. It covers the request messages that are
+/// being received, and the memory that a service adds through [`RequestMemory`]. Chunk uploads do
+/// not count, because a storage node has its own budget for them.
 const REQUEST_BYTES_PER_CLIENT: usize = 256 << 20;
-/// The memory of a request apart from its message, which is charged too.
+/// The estimated memory of a request apart from its message. It counts against the budget too.
 pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 16 << 10;
 /// Requests after which a connection without a valid certificate is closed.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
@@ -110,7 +112,8 @@ impl ConnectionPeer {
 pub struct SourceAddress(pub Option<SocketAddr>);
 
 /// A server layer that rejects requests unless the [RPC table](dfs_proto::rpc_table) allows them.
-/// It adds the [`Caller`] and the connection's [`TrafficCounter`] to the extensions of the others.
+/// It adds the [`Caller`] and the connection's [`TrafficCounter`] to the extensions of each allowed
+/// request.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthorizationLayer;
 
@@ -224,7 +227,8 @@ fn authorize(mut request: Request<Body>) -> Result<Request<Body>, RpcError> {
     }))
 }
 
-/// Moves the charge in the extensions of a response, if there is one, into its body.
+/// Moves the `RequestCharge` in the extensions of a response, if there is one, into the response's
+/// body. The memory then counts against the caller's budget until the body has been sent.
 fn hold_charge<B>(mut response: Response<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -237,7 +241,8 @@ where
     })
 }
 
-/// Applies the RPC table to a request for the RPC `path` on a framed connection.
+/// Checks that `peer` may call the RPC `path`. For framed connections, which do not use HTTP/2 and
+/// so bypass the server layer.
 pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<Caller, RpcError> {
     match peer {
         ConnectionPeer::Authenticated { caller, .. } => {
@@ -254,7 +259,8 @@ pub(super) fn authorize_connection(peer: &ConnectionPeer, path: &str) -> Result<
     }
 }
 
-/// Applies the RPC table to a request of `caller` for the RPC `path` that is not an HTTP request.
+/// Checks that `caller` may call the RPC `path`, and logs a denial. For requests that are not HTTP
+/// requests of their own, and so bypass the server layer.
 pub(crate) fn authorize_caller(caller: &Caller, path: &str) -> Result<(), RpcError> {
     check_access(caller, path, RpcMethod::find(path))
         .inspect_err(|error| audit::denial(caller, &method_name(path), error))
@@ -377,8 +383,8 @@ impl http_body::Body for MeteredBody {
     }
 }
 
-/// A response body that holds a charge, and so does each of its frames. HTTP/2 buffers a frame for
-/// as long as the client does not read it.
+/// A response body that holds a `RequestCharge`. Each of its frames holds the charge too, because
+/// HTTP/2 buffers a frame for as long as the client does not read it.
 struct ChargedBody {
     inner: Body,
     charge: Arc<RequestCharge>,

@@ -1,4 +1,5 @@
-//! An established connection, as seen by HTTP/2 or by a framed connection.
+//! An established connection after the TLS handshake. It carries either HTTP/2 or the simpler
+//! protocol of the module `framed`, counts the transferred bytes, and can be closed from outside.
 
 use std::{
     io,
@@ -60,7 +61,8 @@ enum NextWrite {
     HasYielded,
 }
 
-/// A deadline after which an accepted connection is closed.
+/// A deadline after which an accepted connection is closed, unless the peer is authenticated and
+/// has begun to send.
 pub(super) struct Probation {
     kind: ProbationKind,
     received_bytes: usize,
@@ -69,9 +71,10 @@ pub(super) struct Probation {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProbationKind {
-    /// Ends when the HTTP/2 preface, or as many bytes of a frame, have arrived.
+    /// For an authenticated peer. The deadline is lifted when the HTTP/2 preface has arrived, or
+    /// the same number of bytes on a framed connection.
     UntilPreface,
-    /// Never ends.
+    /// For a peer without a valid certificate. The deadline is never lifted.
     Unauthenticated,
 }
 
@@ -164,8 +167,9 @@ impl Connection {
         &self.traffic
     }
 
-    /// Fails if the connection must close, and otherwise arranges a wake-up for that time. Every
-    /// operation calls it, because a peer that does not read keeps HTTP/2 from reading too.
+    /// Fails if the connection must close, and otherwise arranges a wake-up for that time. Writes
+    /// call this too, and not only reads: if a peer does not read, HTTP/2 blocks on a write and
+    /// stops reading.
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.cutoff.poll_cut(cx).is_ready() {
             let message = "the peer is no longer trusted, or there are too many connections";

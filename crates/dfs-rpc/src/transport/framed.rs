@@ -115,7 +115,8 @@ impl FramedConnection {
         Ok(Self::new(connection))
     }
 
-    /// Returns the client of an accepted connection, if the RPC table lets it call the RPC `path`.
+    /// Returns the client of an accepted connection, if its credential allows it to call the RPC
+    /// `path`.
     ///
     /// # Errors
     /// The client has no valid certificate, or the wrong role. The denial is in the audit log.
@@ -170,7 +171,9 @@ impl FramedConnection {
         self.buffer.reserve(capacity);
         let message = self.receive_head(data_bytes_max).await?.message;
         let data_bytes = mem::take(&mut self.pending_data_bytes);
-        // Only now: bytes that a hung peer never sends must not extend other timeouts.
+        // The data counts as in flight only now that the head has arrived. Bytes in flight extend
+        // the stall timeouts of other requests, which must not happen for bytes that a hung peer
+        // never sends.
         let _transfer = self.connection.traffic().begin(data_bytes as u64);
         self.fill(data_bytes).await?;
         let data = self.buffer.split_to(data_bytes).freeze();

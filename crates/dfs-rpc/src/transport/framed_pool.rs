@@ -1,4 +1,5 @@
-//! The framed connections to one storage node.
+//! A pool of the framed connections to one storage node. A framed connection carries one small read
+//! or write at a time, without HTTP/2; see the module `framed`.
 
 use std::{io, time::Duration};
 
@@ -16,7 +17,8 @@ use tokio::{
 
 use super::{Frame, FramedConnection};
 
-/// Time after which an unused connection is closed. The node waits longer.
+/// Time after which an unused connection is closed. The node's idle timeout is longer, so the
+/// client closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long no connection is opened after the node has rejected a new one.
 const REJECTION_PAUSE: Duration = Duration::from_secs(10);

@@ -8,7 +8,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time without a refusal that ends a shortage. A refused peer tries again much sooner.
+/// A *shortage* is a period in which the server keeps refusing connections. It ends after this time
+/// without a refusal. A refused peer tries again much sooner.
 const SHORTAGE_GAP: Duration = Duration::from_secs(60);
 
 /// The authenticated connections that a server has refused at one of its limits.
@@ -32,8 +33,8 @@ impl ConnectionRefusals {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Returns for how long the server has refused connections in every minute, or zero if it no
-    /// longer does. Refusals of a restricted credential at its own limit are left out.
+    /// Returns for how long the server has refused at least one connection per minute, or zero if
+    /// it no longer does. Refusals that `record_tenant_limit` has counted are left out.
     #[must_use]
     pub fn shortage(&self, now: Instant) -> Duration {
         let period = *self.shortage.lock();
@@ -42,7 +43,8 @@ impl ConnectionRefusals {
             .map_or(Duration::ZERO, |period| period.last - period.first)
     }
 
-    /// Records a refusal that any tenant can provoke, and that affects nobody else.
+    /// Records that a restricted credential, such as one that is confined to a subtree, has reached
+    /// its own connection limit. Any tenant can provoke that, and it affects nobody else.
     pub(super) fn record_tenant_limit(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }

@@ -1,4 +1,6 @@
-//! Open files.
+//! Open files: reading, buffering writes, uploading them as chunks, and committing them. A *commit*
+//! is the request that atomically applies the buffered changes to the file's metadata, and so makes
+//! them visible to other clients.
 //!
 //! [`ClusterFile`] is the interface. Each of its jobs has a module:
 //!
@@ -11,9 +13,11 @@
 //! | `uncreated`           | the name and extended attributes before the first commit        |
 //! | `salvage`             | saving the dirty data of a failed file to the trash             |
 //!
-//! These modules do the I/O and the waiting. They share the synchronous state in `layers`, through
-//! `state`. In it, `transaction` and `changes` are one uncommitted layer, `layout_cache` is the
-//! committed one, and `new_inode` is what the first commit will create.
+//! These modules do the I/O and the waiting. They share the file's in-memory state, which `layers`
+//! defines and `state` puts behind a lock. That state is a stack of *layers*: the committed content
+//! at the bottom, then the changes that are being committed, then the dirty changes. `transaction`
+//! and `changes` implement an uncommitted layer, `layout_cache` caches the committed layer, and
+//! `new_inode` describes the inode that the first commit will create.
 //!
 //! # Locks
 //!
@@ -31,8 +35,9 @@
 //!    await. It is the only lock that readers and uploads take, so a writer that waits for memory
 //!    or a commit that waits for the cluster blocks neither.
 //!
-//! The write-behind log takes the first two locks to send a file. A task must therefore release
-//! them before it waits for the log to send that file.
+//! With the mount option `write_behind`, the client queues changes in an in-memory *write-behind
+//! log*, and sends them to the leader later. The log takes the first two locks to send a file. A
+//! task must therefore release both locks before it waits for the log to send that file.
 
 mod changes;
 mod commit;
@@ -101,7 +106,8 @@ use crate::{
     types::{check_name, check_not_snapshot},
 };
 
-/// How long a commit may take, and where it may cut a stream of appends.
+/// How long the caller of a commit waits, and whether the commit may separate appends that belong
+/// to one `write` system call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitMode {
     /// The caller waits until the commit has made no progress for the deadline, unless
@@ -113,7 +119,7 @@ pub enum CommitMode {
     Periodic,
 }
 
-/// Whether an append ends a record.
+/// Whether an append is the last part of the application's `write` system call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendEnd {
     /// A commit may end after this data.
@@ -149,8 +155,8 @@ enum FileOrigin {
 /// Uploads and commits are retried through an outage of any length. A caller that is waiting for
 /// them gets [`Error::Stalled`] at its deadline, and the changes are kept. Space is set aside
 /// before a write is accepted. If the cluster rejects an upload or a commit, the file *fails*: its
-/// changes are dropped,
-/// and reads, writes and commits return the error until [`ClusterFile::discard`] is called. After
+/// changes are dropped, and reads, writes and commits return the error until
+/// [`ClusterFile::discard`] is called. After
 /// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash.
 ///
 /// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another
@@ -227,7 +233,8 @@ impl ClusterFile {
 
     /// See [`Client::open_file`](crate::Client::open_file).
     pub(crate) async fn open(context: &Arc<FileContext>, ino: InodeId) -> Result<Self, Error> {
-        // Pin first, so that the inode cannot be released after the response.
+        // Pin the inode first. If the file were unlinked between the response and the pin, garbage
+        // collection could release it.
         let pin = context.meta().sessions().pin(Pin::Inode(ino));
         let session = context.meta().session_for_read().await?;
         let source = match context.meta().cache().layout(ino) {
@@ -241,8 +248,8 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// Returns an empty file that its first commit creates with the reserved name. `charge` is for
-    /// its inode.
+    /// Returns an empty file that its first commit creates with the reserved name. `charge` is the
+    /// inode quota that has been set aside for the file.
     pub(crate) fn new_named(
         context: &Arc<FileContext>,
         reservation: Reservation,
@@ -368,17 +375,19 @@ impl ClusterFile {
         self.layers().is_dirty()
     }
 
-    /// Returns whether there are changes that no commit has taken yet. The response to their commit
-    /// brings the file up to date with all commits of other clients that have finished by now.
+    /// Returns whether there are changes that no commit has taken yet. If so, the response to the
+    /// next commit brings the file up to date with all commits of other clients that have finished
+    /// by now.
     #[must_use]
     pub fn has_unsent_changes(&self) -> bool {
         self.layers().has_unsent_changes()
     }
 
     /// Returns whether a commit of the file has made progress within the last
-    /// [`crate::Options::deadline`]. Whoever waits for such a commit should go on waiting: a large
-    /// one takes any number of steps. An upload of the client that advances in the queue of a busy
-    /// storage node is progress too, unless an upload of this file has missed its deadline.
+    /// [`crate::Options::deadline`]. A caller should keep waiting for such a commit, because a
+    /// large commit can take any number of requests. It also counts as progress if any upload of
+    /// this client advances in the queue of a busy storage node, unless an upload of this file has
+    /// missed its deadline.
     #[must_use]
     pub fn is_commit_advancing(&self) -> bool {
         self.state().is_commit_advancing()
@@ -403,13 +412,15 @@ impl ClusterFile {
         self.layers().pending_inode().is_none()
     }
 
-    /// Returns whether the first commit of the file is in the write-behind log.
+    /// Returns whether the first commit of the file is queued in the write-behind log, which sends
+    /// it to the leader later.
     #[must_use]
     pub fn is_logged(&self) -> bool {
         self.layers().is_logged()
     }
 
-    /// Returns whether that commit includes all changes so far.
+    /// Returns whether the file's commit is in the write-behind log, and includes all changes so
+    /// far.
     #[must_use]
     pub fn is_covered_by_log(&self) -> bool {
         self.layers().is_covered_by_log()
@@ -445,7 +456,8 @@ impl ClusterFile {
     }
 
     /// Drops all uncommitted changes and clears a failure. A commit in flight is given up, but may
-    /// still be applied. A file that is not created yet also loses its name.
+    /// still be applied. A new file whose first commit has not succeeded also loses its reserved
+    /// name.
     pub fn discard(&self) {
         let mut layers = self.layers();
         layers.notice_losses(self.meta().sessions().lost_locks());
@@ -454,8 +466,8 @@ impl ClusterFile {
         self.state().notify_changed();
     }
 
-    /// Like [`ClusterFile::discard`], but treats the data like that of a failed file; see
-    /// [`Client::enable_salvage`](crate::Client::enable_salvage).
+    /// Like [`ClusterFile::discard`], but saves the dropped data to the trash if salvage is
+    /// enabled; see [`Client::enable_salvage`](crate::Client::enable_salvage).
     pub fn salvage_writes(&self) {
         self.layers().salvage_writes();
         self.state().notify_changed();
@@ -562,9 +574,9 @@ impl ClusterFile {
     }
 
     /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as
-    /// the pages of a mapping. The data is accepted also if there is no room for it. At a full
-    /// quota, its commit fails. On a full cluster, a [`CommitMode::Periodic`] commit waits for
-    /// room, and any other fails.
+    /// the dirty pages of a memory mapping. The data is accepted even if there is no room for it.
+    /// If the quota is exhausted, the commit of the data fails. If the cluster is full, a
+    /// [`CommitMode::Periodic`] commit waits for room, and a commit in any other mode fails.
     ///
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
@@ -641,8 +653,9 @@ impl ClusterFile {
         .await
     }
 
-    /// Returns the size of a file that is not created yet. The size of any other file says nothing
-    /// about the effect of an edit, because another client may have changed it.
+    /// Returns the size of a file that does not exist in the cluster yet, and otherwise `None`.
+    /// Another client may have resized an existing file, so its cached size cannot show that an
+    /// edit would have no effect.
     fn own_size(&self) -> Result<Option<u64>, Error> {
         let layers = self.state().lock_checked()?;
         Ok(layers.is_new().then(|| layers.size()))
@@ -746,10 +759,11 @@ impl ClusterFile {
     }
 
     /// Commits a file from [`Client::create_unnamed`](crate::Client::create_unnamed) as `name` in
-    /// `parent`, with one request. Whatever has that name loses it atomically, as in a rename,
-    /// provided that `condition` holds at that moment. The bits of `umask` are cleared from the
-    /// mode, unless the directory has a default ACL. In place of a regular file, it keeps that
-    /// one's owner, group, mode and ACL. The files in `supersedes` are unlinked in the same step.
+    /// `parent`, with one request. An existing entry with that name is replaced atomically, as in a
+    /// rename, provided that `condition` holds at that moment. The bits of `umask` are cleared from
+    /// the mode, unless the directory has a default ACL. If a regular file is replaced, the new
+    /// file takes over its owner, group, mode and ACL. The files in `supersedes` are unlinked in
+    /// the same step.
     ///
     /// # Errors
     /// After `NotFound`, if the directory no longer exists, the file keeps its content and can be

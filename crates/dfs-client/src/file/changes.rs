@@ -1,13 +1,17 @@
-//! The uncommitted content changes of a file, as ordered range maps over the content below them.
-//! Pure: no I/O and no clock.
+//! The uncommitted content changes of a file, as ordered range maps. The changes overlay the
+//! *content below*: the committed content, with the changes of a commit in progress if there is
+//! one. This module does no I/O and reads no clock.
 //!
 //! ```text
 //!   write ──► buffered ──seal──► uploading ──► uploaded        hole        staged
 //! ```
 //!
-//! Writes are appended to one buffer. Sealing turns it into a chunk that holds only the live bytes,
-//! in file order. A sequentially written buffer already has that form and is not copied again. A
-//! chunk whose last byte is overwritten or cut off becomes *unused*, and leaves the changes.
+//! Writes are appended to one buffer. *Sealing* turns the buffer into an immutable chunk that holds
+//! only the bytes that have not been overwritten, in file order. A sequentially written buffer
+//! already has that form and is not copied again. Once all bytes of a chunk have been overwritten
+//! or truncated, the chunk is *unused* and is removed from the changes. A *staged* range is a
+//! clone: its content is in a staging inode, an unnamed file from which the commit copies the
+//! extents.
 //!
 //! The changes do not depend on the content below them, which other clients may modify. They are
 //! equivalent to these edits, in order: truncate or replace, disjoint positional edits, extend,
@@ -34,14 +38,15 @@ use crate::{
     data::write::CHUNK_OVERHEAD_BYTES,
 };
 
-/// Appended data has no file offset before the commit. The maps hold it from this position on,
-/// which is above the largest file offset.
+/// Appended data has no file offset before the commit, because other clients may append too. The
+/// range maps store it at positions from this value on, which is above the largest file offset.
 const APPEND_BASE: u64 = 1 << 63;
 /// Initial capacity of a buffer, in bytes. It quadruples up to the chunk size.
 const BUFFER_BYTES_MIN: usize = 4 << 10;
 /// Number of ranges at which a buffer is sealed even if it is not full.
 const BUFFER_RANGES_MAX: usize = 8192;
-/// Number of edits, after staging, at which the changes must be committed.
+/// Number of edits at which the changes must be committed. The edits are counted as in
+/// `Changes::is_oversized`.
 const EDITS_MAX: usize = 32 << 10;
 
 /// The effect of the changes on the underlying content.
@@ -100,11 +105,12 @@ pub(super) struct Changes {
     min_size: u64,
     appended_bytes: u64,
     buffer: Option<WriteBuffer>,
-    /// Ranges in `buffer`. Disjoint from `sealed` and `holes`, which are disjoint too.
+    /// The ranges whose data is in `buffer`. No position is in more than one of `buffered`,
+    /// `sealed` and `holes`.
     buffered: RangeMap<()>,
     sealed: RangeMap<Source>,
     holes: RangeMap<()>,
-    /// By the index with which they were sealed.
+    /// The sealed chunks, by the index that each got when it was sealed.
     chunks: BTreeMap<u32, MappedChunk>,
     next_index: u32,
     /// Stored chunks of which no byte is part of the file.
@@ -112,7 +118,8 @@ pub(super) struct Changes {
     uploads_in_flight: usize,
     /// Total length of the chunks in flight.
     uploading_bytes: u64,
-    /// Number of ranges at which [`Self::is_oversized`] counts the edits again.
+    /// Number of ranges at which [`Self::is_oversized`] next counts the edits, which takes linear
+    /// time.
     next_edit_count_at: usize,
 }
 
@@ -211,8 +218,8 @@ impl Changes {
         buffer.is_some_and(|buffer| buffer.remaining() >= length)
     }
 
-    /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
-    /// the file size.
+    /// Returns where the byte at `at` is, and how many bytes from `at` on are in the same place.
+    /// `at` must be less than the file size.
     pub(super) fn locate(&self, at: u64, base_size: u64) -> (Location<'_>, u64) {
         let append_start = self.size_before_appends(base_size);
         let (position, mut length) = match at.checked_sub(append_start) {
@@ -261,7 +268,8 @@ impl Changes {
     /// Like [`Self::write`], at the end of the file.
     pub(super) fn append(&mut self, data: &[u8]) -> Vec<SealedChunk> {
         if self.base == BaseContent::Replaced {
-            // Other clients cannot move the end of the file.
+            // The commit replaces the whole content, so other clients cannot move the end of the
+            // file, and the offset is already known.
             return self.write(self.min_size, data);
         }
         let position = APPEND_BASE + self.appended_bytes;
@@ -279,8 +287,9 @@ impl Changes {
         };
     }
 
-    /// Like [`Self::truncate`], for a file that has no content below. If another client gives it
-    /// some before the commit, that was written after the truncation, and is kept.
+    /// Like [`Self::truncate`], for a new file, which has no content below. The commit gets no
+    /// truncate edit. If another client creates the same file and commits data first, that data
+    /// counts as written after the truncation, and is kept.
     pub(super) fn truncate_own(&mut self, size: u64) {
         self.clear(size..u64::MAX);
         self.appended_bytes = 0;
@@ -485,10 +494,12 @@ impl Changes {
         move |index| indexes.partition_point(|earlier| *earlier < index)
     }
 
-    /// Applies the changes to `ranges`, which map the data of the layers below to indexes of
-    /// chunks, or to `None` where it is not at hand. Removes and returns the chunks of this layer,
-    /// which get the indexes from `first_index` on. Clones are not at hand. Afterwards the changes
-    /// can no longer be read or committed.
+    /// Extracts the data of a failed file, so that it can be saved to the trash.
+    ///
+    /// `ranges` maps the file's data in the layers below to chunk indexes, or to `None` where the
+    /// data is in no uncommitted chunk, as for committed or cloned ranges. This method applies the
+    /// changes to `ranges`, and removes and returns the chunks of this layer, which get the indexes
+    /// from `first_index` on. Afterwards the changes can no longer be read or committed.
     pub(super) fn take_data(
         &mut self,
         base_size: u64,
@@ -520,8 +531,10 @@ impl Changes {
         chunks.map(|chunk| chunk.data).collect()
     }
 
-    /// Returns whether a commit would be too large even with staging, which needs one edit per run
-    /// of adjacent writes, or a single edit if the content is replaced.
+    /// Returns whether the changes have so many edits that they must be committed now. A very large
+    /// commit first collects its writes in a staging inode. The final request then still needs one
+    /// edit per run of adjacent writes, or a single edit if the content is replaced, so the edits
+    /// are counted that way.
     pub(super) fn is_oversized(&mut self) -> bool {
         let ranges = self.sealed.len() + self.holes.len();
         if ranges < self.next_edit_count_at {
@@ -553,7 +566,8 @@ impl Changes {
 
     /// Returns the commit of these changes. The buffer must be sealed and all chunks uploaded.
     ///
-    /// Unused chunks that nobody has taken are listed too, so that the cluster deletes them.
+    /// Unused chunks that `take_unused_chunks` has not returned are listed too, because the cluster
+    /// deletes the chunks that a commit lists and no edit uses.
     pub(super) fn to_commit(&self, ino: InodeId) -> FileCommit {
         assert!(self.buffer.is_none(), "the buffer is sealed");
         let mut commit = FileCommit::new(ino);

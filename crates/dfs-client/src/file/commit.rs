@@ -1,4 +1,5 @@
-//! Commits one or more files, with one request for those of a session.
+//! Commits one or more files: stores their dirty data, and has the leader apply their changes.
+//! Files whose changes belong to the same session share one request.
 //!
 //! 1. Wait for the write-behind log, whose earlier changes the commit must follow.
 //! 2. Take the commit locks.
@@ -100,9 +101,9 @@ impl CommitBatch {
         files: Vec<ClusterFile>,
         index_by_serial: &BTreeMap<u64, usize>,
     ) -> Self {
-        // The log takes the commit lock of a file to send it, so waiting for the log under these
-        // locks would deadlock. A file may enter the log after the wait and before its lock is
-        // taken. The locks are then released, and the wait is repeated.
+        // The write-behind log takes the commit lock of a file to send it, so waiting for the log
+        // under these locks would deadlock. A file may enter the log after the wait and before its
+        // lock is taken. The locks are then released, and the wait is repeated.
         loop {
             let log = context.meta().log();
             log.wait_for(log.end()).await;
@@ -233,8 +234,9 @@ impl CommitBatch {
                 () = prepared.uploads.cancelled() => Err(Error::ChangesDiscarded { ino: state.ino() }),
             };
         }
-        // The name was reserved under a lease on its directory, and another client has changed the
-        // directory since that lease lapsed.
+        // This client reserved the name without a request, under an exclusive lease on the
+        // directory. The precondition shows that the lease has timed out, and that another client
+        // has changed the directory since.
         if let (Err(error), Some(CommitPrecondition::Claimed(_))) =
             (&response, &commit.precondition)
             && matches!(
@@ -271,7 +273,8 @@ pub(super) async fn upload_begun(
     let Some((uploads, last_chunk)) = begun else {
         return Ok(None);
     };
-    // The last chunk is uploaded on this task, so that a small file needs no other.
+    // The last chunk is uploaded on this task, so that committing a small file spawns no upload
+    // task.
     if let Some(chunk) = last_chunk {
         let index = chunk.index;
         let subvolume = state.lock().subvolume();

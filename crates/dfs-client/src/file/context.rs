@@ -24,7 +24,8 @@ use crate::{
 /// Pause before a step that has missed its deadline is repeated.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The memory budget, and the open files that use it. Clones are shared, also between clients.
+/// The memory budget, and the open files that use it. Clones share this state, and several clients
+/// may use the same state.
 #[derive(Clone)]
 pub(crate) struct SharedFileState {
     memory: Arc<ClientMemory>,
@@ -44,15 +45,16 @@ impl SharedFileState {
     }
 }
 
-/// The components below an open file. The client and each of its files hold a reference, and
-/// dropping the last one stops the background tasks.
+/// The components that an open file uses to reach the cluster. The client and each of its files
+/// hold a reference, and dropping the last reference stops the background tasks.
 pub(crate) struct FileContext {
     meta: Arc<MetaClient>,
     shared: SharedFileState,
     locator: Arc<ChunkLocator>,
     readers: Arc<ReadAheadPool>,
     writer: ChunkWriter,
-    /// The tasks that save the data of failed files. Empty if the client drops such data.
+    /// The tasks that save the uncommitted data of failed files to the trash. Unset if salvage is
+    /// not enabled, in which case such data is dropped.
     salvages: OnceLock<TaskTracker>,
 }
 

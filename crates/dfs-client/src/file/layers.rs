@@ -1,4 +1,5 @@
-//! The state of an open file, and its synchronous transitions.
+//! The in-memory state of an open file, and its transitions, none of which waits or does I/O. The
+//! content is a stack of three layers:
 //!
 //! ```text
 //!   dirty        changes since the last commit began
@@ -6,8 +7,13 @@
 //!   committed    attributes and cached layout of one data version
 //! ```
 //!
-//! Each layer lies on top of the next one. Invariant: the committed layer never includes the
-//! committing one, or appended data would appear twice.
+//! Each layer overlays the layer below it. Invariant: the committed layer never includes the
+//! changes of the committing layer, or appended data would appear twice.
+//!
+//! In this file, *the log* is the client's write-behind log: with the mount option `write_behind`,
+//! the first commit of a small file is queued there and sent later. Such a file is *logged*. A
+//! *grant* is space that the leader has promised to the session in advance. A *staging inode* is an
+//! unnamed file that holds a cloned range until the commit.
 
 use std::{ops::Range, sync::Arc};
 
@@ -54,18 +60,19 @@ enum CommitPhase {
 /// Maximum size of a file whose creation is logged, in bytes.
 pub(crate) const LOGGED_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum number of extents of such a file. With the next limit, it keeps the file within
-/// [`LOGGED_METADATA_BYTES_MAX`](dfs_types::commit::LOGGED_METADATA_BYTES_MAX).
+/// Maximum number of extents of a logged file. Together with `LOGGED_XATTR_BYTES_MAX`, it keeps the
+/// file within [`LOGGED_METADATA_BYTES_MAX`](dfs_types::commit::LOGGED_METADATA_BYTES_MAX).
 const LOGGED_EXTENTS_MAX: usize = 24;
 
-/// Maximum bytes of extended attributes of such a file.
+/// Maximum bytes of extended attributes of a logged file.
 const LOGGED_XATTR_BYTES_MAX: usize = 2048;
 
 /// The place of a file's first commit in the write-behind log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LogState {
     Unlogged,
-    /// The commit will include all changes until then. The log counts `bytes` for them.
+    /// The commit is queued, and will include all changes that are made until it is sent. The log
+    /// has counted `bytes` of file data for it.
     Waiting {
         bytes: u64,
     },
@@ -78,7 +85,8 @@ pub(crate) struct LoggableFile {
     pub(crate) parent: InodeId,
     pub(crate) name: Vec<u8>,
     pub(crate) keeps_parent_mtime: bool,
-    /// The claim under which the name was reserved, unless the leader holds it.
+    /// The fencing token of the directory, if the client has reserved the name locally under an
+    /// exclusive lease. `None` if the leader holds the reservation.
     pub(crate) claim: Option<DirectoryClaim>,
     /// Bytes of data.
     pub(crate) bytes: u64,
@@ -97,7 +105,7 @@ pub(super) struct FileLayers<F> {
     /// The session of the next transaction. Replaced while the file is clean, or by a commit that
     /// has been repeated in a later session.
     session: Arc<Session>,
-    /// The lock losses that have been taken into account.
+    /// The position up to which this file has processed the client's list of lost file locks.
     lock_losses: LockLossCursor,
     failure: Option<Error>,
     content_epoch: u64,
@@ -208,7 +216,8 @@ impl<F: Clone> FileLayers<F> {
         let ino = self.attr.ino;
         match lost_locks.advance(&mut self.lock_losses, ino) {
             LockLoss::ThisFile => self.fail(Error::LockLost { ino }),
-            // The log handles the loss, so that the data reaches the trash.
+            // A logged file does not fail here. The log handles the lost lock, so that the file's
+            // data reaches the trash.
             LockLoss::OtherFile if self.is_dirty() && !self.is_logged() => {
                 self.fail(Error::WritesLost { ino })
             }
@@ -243,7 +252,7 @@ impl<F: Clone> FileLayers<F> {
             .is_some_and(|dirty| dirty.changes.replaces_content())
     }
 
-    /// Like [`Self::discard`], but saves the data to the trash if the client does that and the file
+    /// Like [`Self::discard`], but saves the data to the trash if salvage is enabled and the file
     /// has a name.
     pub(super) fn salvage_writes(&mut self) {
         self.start_salvage();
@@ -292,8 +301,8 @@ impl<F: Clone> FileLayers<F> {
         self.session = session;
     }
 
-    /// Returns the data version on which the uncommitted changes were made, unless it is known to
-    /// have been replaced.
+    /// Returns the data version on which the uncommitted changes were made, or `None` if another
+    /// client is known to have committed since.
     pub(super) fn base_version(&self) -> Option<u64> {
         (!self.is_overtaken).then_some(self.attr.data_version)
     }
@@ -312,8 +321,9 @@ impl<F: Clone> FileLayers<F> {
         })
     }
 
-    /// Returns whether a commit must precede a change of the bytes before the offset `reach`. The
-    /// offset of appended data is unknown until it is committed, so no other edit can refer to it.
+    /// Returns whether the file must be committed before a change that extends up to the offset
+    /// `reach`. That is the case if the change would touch uncommitted appended data, whose offset
+    /// is unknown until the commit, or if the dirty layer has too many edits.
     pub(super) fn must_commit_before(&mut self, reach: u64) -> bool {
         let mut size = self.attr.size;
         for transaction in self.transactions() {
@@ -333,8 +343,8 @@ impl<F: Clone> FileLayers<F> {
             .any(|transaction| transaction.changes.append_start(0).is_some())
     }
 
-    /// Returns whether the file is clean, and `layout` has its first byte in another chunk or
-    /// nowhere.
+    /// Returns whether the newly fetched `layout` shows that another client has rewritten this
+    /// clean file: the first byte is now in another chunk, or the file has no data.
     pub(super) fn is_rewritten_by(&self, layout: &Layout) -> bool {
         if self.is_dirty() || self.attr.size == 0 || layout.start > 0 {
             return false;
@@ -368,7 +378,8 @@ impl<F: Clone> FileLayers<F> {
             .any(|transaction| transaction.uploads().lacks_grant())
     }
 
-    /// Makes the file fail if the grant for such data is refused once more.
+    /// Makes uploads that are waiting for a grant fail, and the file with them, at the leader's
+    /// next refusal.
     pub(super) fn stop_awaiting_grant(&self) {
         for transaction in self.transactions() {
             transaction.uploads().stop_awaiting_grant();
@@ -421,7 +432,7 @@ impl<F: Clone> FileLayers<F> {
         base
     }
 
-    /// Returns the quota of dirty data that has been cut off.
+    /// Gives back the quota that was set aside for dirty data which has since been truncated.
     pub(super) fn release_unused_quota(&mut self) {
         let base = self.attr_below_dirty();
         if let Some(dirty) = &mut self.dirty {
@@ -429,9 +440,9 @@ impl<F: Clone> FileLayers<F> {
         }
     }
 
-    /// Has the dirty chunks deleted that are no longer part of the file. Otherwise a file that is
-    /// overwritten again and again would take more and more space until its commit, which may never
-    /// come.
+    /// Asks the cluster to delete the uploaded chunks of the dirty layer that are no longer part of
+    /// the file. Otherwise a file that is overwritten again and again would take more and more
+    /// space until its commit, which may never come.
     pub(super) fn release_unused_chunks(&mut self) {
         let pending = self.pending_inode.as_ref();
         let neighbor = pending.map_or(self.attr.ino, |pending| pending.inode().parent);
@@ -441,15 +452,18 @@ impl<F: Clone> FileLayers<F> {
     }
 
     /// Records that a write was refused for lack of space. The file keeps its earlier writes. If
-    /// those are all of its content, and it does not count as closed, it is a fragment from now on.
+    /// the file is new or being replaced, those writes are its whole content, which is therefore
+    /// marked as a *fragment* of what the application intended. A logged file is not marked,
+    /// because its `close` has already succeeded.
     pub(super) fn record_refused_write(&mut self, context: &Arc<FileContext>, error: &Error) {
         if !self.is_logged() && (self.is_new() || self.replaces_content()) {
             self.dirty(context).mark_as_fragment(error);
         }
     }
 
-    /// Returns the error of the commit in flight if that must not publish a fragment: one that
-    /// would replace data, that is an atomic put, or that nobody could complete later.
+    /// Returns the error of the refused write if the commit in flight is a fragment that must not
+    /// be published: the commit would replace existing data, is an atomic put, or is for a
+    /// write-once file, which nobody could complete later.
     fn fragment_error(&self) -> Option<Error> {
         let (transaction, _) = self.committing.as_ref()?;
         let refusal = transaction.refusal()?;
@@ -457,8 +471,8 @@ impl<F: Clone> FileLayers<F> {
             .pending_inode
             .as_ref()
             .map(|pending| pending.inode().link);
-        // The old content of a file without a name is of no use to anybody, and the fragment could
-        // not be saved to the trash.
+        // An unlinked file needs no such protection: its old content is of no use to anybody, and
+        // failing would lose the fragment, because only files with a name are saved to the trash.
         let has_content = self.attr.size > 0 && self.attr.nlink > 0;
         let must_be_whole = (transaction.changes.replaces_content() && has_content)
             || matches!(link, Some(NewLink::Replacing { .. }))
@@ -477,7 +491,8 @@ impl<F: Clone> FileLayers<F> {
             return Ok(false);
         };
         let inherited = reservation.inherited();
-        // The file's own directory may have become a subvolume in the meantime.
+        // Only a move to another directory can cross a subvolume boundary. Without a move, the
+        // subvolume differs if the file's directory has become a subvolume in the meantime.
         let is_moved = reservation.get().parent != pending.inode().parent;
         if is_moved && inherited.subvolume != self.attr.subvolume {
             let operation = format!("name inode {}", self.attr.ino);
@@ -519,8 +534,8 @@ impl<F: Clone> FileLayers<F> {
         Ok(())
     }
 
-    /// Returns where the byte at `at` is, and for how many bytes that holds. `at` must be less than
-    /// the file size.
+    /// Returns where the byte at `at` is, and how many bytes from `at` on are in the same place.
+    /// `at` must be less than the file size.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
         let committing = self.committing.as_ref().map(|(transaction, _)| transaction);
         let committing_size = committing.map_or(self.attr.size, |transaction| {
@@ -557,7 +572,9 @@ impl<F: Clone> FileLayers<F> {
     /// the subvolume's policy does not increment the generation.
     pub(super) fn update_attr(&mut self, attr: &Attr) {
         if self.is_logged() && attr.data_version == 0 {
-            // These are from later changes in the log. The others include the uncommitted layers.
+            // `attr` was computed locally for a later change in the log, such as a link or a
+            // rename. Only `nlink` and `ctime` are adopted. The other fields already include the
+            // uncommitted layers, so adopting them would apply those layers twice.
             self.attr.nlink = attr.nlink;
             self.attr.ctime = self.attr.ctime.max(attr.ctime);
         } else if attr.data_version == self.attr.data_version
@@ -583,8 +600,9 @@ impl<F: Clone> FileLayers<F> {
         needed: Range<u64>,
     ) {
         let current = self.attr.data_version;
-        // If the version has not changed locally, a lower one means that the metadata was restored
-        // from a backup.
+        // Ignore a response that a newer version has overtaken. If the local version has not
+        // changed since the request, however, a lower version means that the metadata was restored
+        // from a backup, and the response is adopted.
         if attr.data_version < current && current != requested_at {
             return;
         }
@@ -670,8 +688,8 @@ impl<F: Clone> FileLayers<F> {
 
     /// Returns the commit to send, once its chunks are uploaded.
     pub(super) fn send_commit(&mut self) -> Result<FileCommit, Error> {
-        // Only now, so that the data has been stored with its own grant and needs no room in the
-        // trash.
+        // A fragment fails only now, after its upload. Its chunks have then been stored with the
+        // space that was granted for them, so saving them to the trash needs no further space.
         if let Some(error) = self.fragment_error() {
             self.fail(error);
         }
@@ -757,8 +775,9 @@ impl<F: Clone> FileLayers<F> {
     }
 
     /// Returns whether the content may change now. While the commit waits in the log, only a small
-    /// write may, and only if `reserve` accepts its `bytes`. Shells close a descriptor before they
-    /// write.
+    /// write is admitted, and only if `reserve` finds room for its `bytes` in the log. Such writes
+    /// are common: for a redirection, a shell duplicates the descriptor and closes the original,
+    /// which logs the file, before anything is written.
     pub(super) fn admit_change(
         &mut self,
         bytes: Option<u64>,
@@ -776,7 +795,8 @@ impl<F: Clone> FileLayers<F> {
         true
     }
 
-    /// Records that the log takes the changes now. Returns the bytes that it has counted for them.
+    /// Records that the log begins to send the commit. Returns the bytes of file data that the log
+    /// has counted for the file.
     pub(super) fn begin_sending(&mut self) -> u64 {
         match std::mem::replace(&mut self.log, LogState::Sending) {
             LogState::Waiting { bytes } => bytes,

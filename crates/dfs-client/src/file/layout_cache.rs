@@ -20,7 +20,8 @@ use crate::base::range_map::{Lookup, Mapping, RangeMap};
 pub(super) const PAGE_EXTENTS: u32 = 1024;
 /// Number of ranges that all files together may cache, at about 200 bytes each.
 const CLIENT_RANGES_MAX: usize = 128 << 10;
-/// Number of ranges that a file may keep regardless: one page with its holes.
+/// Number of ranges that a file may keep even if `CLIENT_RANGES_MAX` is exceeded: one page of
+/// extents with the holes between them.
 const FILE_RANGES_MIN: usize = 2 * PAGE_EXTENTS as usize + 1;
 
 pub(super) struct LayoutCache {
@@ -41,7 +42,7 @@ impl LayoutCache {
         }
     }
 
-    /// Returns where the byte at `at` is, and for how many bytes that holds.
+    /// Returns where the byte at `at` is, and how many bytes from `at` on are in the same place.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
         match self.ranges.get(at) {
             Lookup::Mapped(range) => match range.source {

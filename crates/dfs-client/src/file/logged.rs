@@ -1,8 +1,9 @@
 //! The first commit of a file, as the write-behind log sends it.
 //!
-//! With the mount option `write_behind`, close(2) of a new and small file only appends the file to
-//! that log. The log later takes the changes as an ordinary commit does, and sends them in its own
-//! request.
+//! With the mount option `write_behind`, the client queues changes in an in-memory log, and sends
+//! them to the leader in batches. close(2) of a new and small file then only appends the file to
+//! that log, which makes it a *logged* file. The log later takes the file's changes as an ordinary
+//! commit does, and sends them as part of a batch.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ pub(crate) struct LoggedCommit {
     file: ClusterFile,
     /// The commit, with the uploads that pin its chunks.
     prepared: Result<(FileCommit, Arc<UploadGroup>), Error>,
-    /// The file data that the log has counted.
+    /// The bytes of file data that the log has counted for this file. They are released on drop.
     bytes: u64,
     _commit_guard: OwnedMutexGuard<()>,
 }
@@ -104,15 +105,15 @@ impl LoggedCommit {
         }
     }
 
-    /// Ends the commit, which has given the file the attributes `attr`. They are unknown if it was
-    /// applied in an earlier session.
+    /// Ends a successful commit. `attr` has the file's new attributes. It is `None` if the commit
+    /// was applied in an earlier session, and the attributes are then computed locally.
     pub(crate) fn finish(self, attr: Option<Attr>) -> Result<CommitOutcome, Error> {
         let attr = attr.unwrap_or_else(|| self.file.layers().expected_attr());
         self.end(Ok(Committed { attr, parent: None }))
     }
 
-    /// Commits the file to the trash instead, as the entry `name` of the first of `dirs` that
-    /// exists.
+    /// Commits the file to the trash instead of its directory, as the entry `name` of the first of
+    /// `dirs` that exists.
     pub(crate) async fn send_to_trash(
         mut self,
         dirs: [InodeId; 2],

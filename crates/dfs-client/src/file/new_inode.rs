@@ -20,7 +20,7 @@ use crate::{
 pub(super) struct PendingInode {
     inode: NewInode,
     reservation: Option<Reservation>,
-    /// Its share of the inode quota. Empty for a file that has never had a name.
+    /// The inode quota that is set aside for the file. Empty for a file that has never had a name.
     charge: SpaceCharge,
 }
 
@@ -46,16 +46,17 @@ impl PendingInode {
         self.inode.link.adds_name()
     }
 
-    /// Returns whether the name was reserved exclusively in a session that has expired. Such a file
-    /// may be a lock, which another client can have taken and released since.
+    /// Returns whether the name was reserved exclusively, as with `O_EXCL`, in a session that has
+    /// expired. The file may be a lock file, and another client may have created and removed the
+    /// same name since, so the file must not be committed.
     pub(super) fn has_lost_exclusive_name(&self) -> bool {
         let reservation = self.reservation.as_ref();
         self.inode.link == NewLink::Exclusive
             && reservation.is_some_and(|reservation| reservation.session().is_lost())
     }
 
-    /// Returns the session for which the leader holds the name, unless there is none or it has
-    /// expired.
+    /// Returns the session for which the leader has reserved the name. Returns `None` if no leader
+    /// knows of a reservation, or if the session has expired.
     pub(super) fn reserving_session(&self) -> Option<&Arc<Session>> {
         let reservation = self.reservation.as_ref();
         let session = reservation
@@ -64,7 +65,8 @@ impl PendingInode {
         (!session.is_lost()).then_some(session)
     }
 
-    /// Returns the claim on which the name depends, if it was reserved locally.
+    /// Returns the directory's fencing token if the name was reserved locally, under an exclusive
+    /// lease. With it, the commit fails if another session has changed the directory since.
     pub(super) fn claim(&self) -> Option<DirectoryClaim> {
         self.reservation.as_ref()?.claim()
     }
@@ -82,7 +84,8 @@ impl PendingInode {
         xattrs.map(|(name, value)| name.len() + value.len()).sum()
     }
 
-    /// Leaves the name to a logged change, which an exclusive lease protects.
+    /// Ends the reservation, because the creation has entered the write-behind log. From now on,
+    /// the client's exclusive lease on the directory protects the name.
     pub(super) fn log_name(&mut self) {
         self.inode.link = NewLink::Exclusive;
         if let Some(reservation) = self.reservation.take() {
@@ -90,7 +93,8 @@ impl PendingInode {
         }
     }
 
-    /// Charges the inode of a file that gets its name, unless it has had one before.
+    /// Sets aside inode quota for a file that gets its name, unless an earlier name has already
+    /// done so.
     pub(super) fn charge_for_name(&mut self, grants: &Arc<SpaceGrants>, subvolume: SubvolumeId) {
         if self.charge.amount() == 0 {
             let kind = SpaceKind::Inodes;

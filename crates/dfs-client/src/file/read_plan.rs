@@ -1,8 +1,9 @@
 //! Finds where the bytes of a file are, and fetches the parts of its layout that are not cached.
 //!
-//! A range is planned under one lock of the layers, so a plan never mixes two commits. If a part of
-//! the layout is missing, it is fetched without the lock, and the whole range is planned again.
-//! Readers take neither the commit lock nor the write lock.
+//! A range is planned without releasing the lock on the file's layers (its committed and
+//! uncommitted content), so a plan never mixes two commits. If a part of the layout is missing, it
+//! is fetched without the lock, and the whole range is planned again. Readers take neither the
+//! commit lock nor the write lock.
 
 use std::ops::Range;
 
@@ -24,7 +25,8 @@ pub(super) struct ReadPlan {
     staged: Vec<StagedRange>,
 }
 
-/// An uncommitted clone: a range whose content is that of a staging inode.
+/// An uncommitted clone: a range whose content is in a staging inode, an unnamed file that holds it
+/// until the commit.
 struct StagedRange {
     /// Offset in the file that is being read.
     offset: u64,
@@ -115,9 +117,9 @@ pub(super) enum LayoutRequest {
 
 /// Fetches and installs a page of the layout, and returns the offset at which it ends.
 ///
-/// A page of another data version waits until the commit in flight is resolved. It may already
-/// include that commit, whose appended data would then appear twice: in the page and in the
-/// committing layer.
+/// If the page has another data version than the cached layout, it is not installed until the
+/// commit in flight is resolved. The page may already include that commit, whose appended data
+/// would then appear twice: in the page and in the committing layer.
 pub(super) async fn fetch_layout(
     state: &OpenFileState,
     request: LayoutRequest,

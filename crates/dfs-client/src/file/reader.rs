@@ -12,8 +12,8 @@ use crate::{
     data::read::{ReadAhead, Span, SpanData, SpanSource as _},
 };
 
-/// Delay before a read is retried whose new capability was rejected too. A storage node may not
-/// have received the current keys yet.
+/// Delay before a read is retried if a storage node has rejected even a newly fetched capability,
+/// the token that authorizes reading a chunk. The node may not have received the current keys yet.
 const CAPABILITY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reads a [`ClusterFile`], including its uncommitted changes, with read-ahead.

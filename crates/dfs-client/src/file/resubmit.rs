@@ -1,11 +1,13 @@
 //! Repeats a commit in a new session, after the session of its changes has expired.
 //!
-//! The expired session no longer pins the uploaded chunks, so the leader may be deleting them. They
-//! are read back and stored again. The commit then gets a precondition, so that it neither
-//! overwrites what another client has committed meanwhile nor is applied twice.
+//! The expired session no longer pins the uploaded chunks, so the leader may be deleting them as
+//! garbage. The client therefore reads the chunks back and stores them again. The commit then gets
+//! a precondition, so that it neither overwrites what another client has committed meanwhile nor is
+//! applied twice.
 //!
 //! The chunks are also stored again if the removal of a storage node has left one of them with less
-//! than a write quorum. The session still protects that commit, so it needs no precondition.
+//! than a write quorum. In that case the session is still alive, so the commit needs no
+//! precondition.
 
 use std::sync::Arc;
 
@@ -48,13 +50,15 @@ pub(super) async fn resubmit(
     while expiry.code() == ErrorCode::ChunkMissing {
         let subvolume = state.lock_checked()?.subvolume();
         let _copies = store_again(state.context(), commit, subvolume).await?;
-        // If the session has expired since, the leader says so, and the copies are not used.
+        // If the session has expired since, the leader responds with `SessionExpired`, and the
+        // copies are not used.
         let commits = vec![commit.clone()];
         let mut responses =
             send_commits(state.meta(), session, commits, Retry::Forever, progress).await;
         match responses.remove(0) {
             Err(error) if error.code() == ErrorCode::SessionExpired => expiry = error,
-            // A cached placement has named the removed node again.
+            // The copies were placed on the removed node again, because the client had cached that
+            // placement.
             Err(error) if error.code() == ErrorCode::ChunkMissing => sleep(RETRY_DELAY).await,
             response => return response,
         }
@@ -76,7 +80,8 @@ pub(super) async fn resubmit(
         match (error.code(), earlier) {
             (ErrorCode::SessionExpired, EarlierAttempts::NotApplied) => expiry = error,
             (ErrorCode::SessionExpired, EarlierAttempts::MaybeApplied) => {}
-            // The commit may conflict with its own earlier attempt.
+            // The conflict may be with the commit's own earlier attempt, so report that the outcome
+            // is unknown.
             (_, EarlierAttempts::MaybeApplied) => return Err(expiry),
             (ErrorCode::PreconditionFailed | ErrorCode::AlreadyExists, _)
                 if !has_own_precondition =>
@@ -106,7 +111,8 @@ async fn resubmit_once(
         Err(Error::ChunkLost { .. } | Error::CapabilityRejected { .. }) => return Err(lost),
         result => result?,
     };
-    // Checked again, because further sessions may have expired with their locks.
+    // `lock_checked` fails the file if another session has expired during the upload, and the
+    // client has lost file locks with it.
     state.lock_checked()?.continue_in(copies.session().clone());
     let commits = vec![commit.clone()];
     let mut responses = send_commits(
@@ -129,7 +135,8 @@ fn guard_against_conflicts(
     earlier: EarlierAttempts,
 ) -> bool {
     let is_unapplied = earlier == EarlierAttempts::NotApplied;
-    // The source of a clone was not pinned either, and the leader releases a large inode in parts.
+    // A commit with a clone is not repeated. The expired session no longer pins the clone's source
+    // inode, and the leader releases a large inode in parts, so the source may have lost some data.
     if commit
         .edits
         .iter()
@@ -145,7 +152,9 @@ fn guard_against_conflicts(
         if !matches!(commit.precondition, Some(CommitPrecondition::Entry { .. })) {
             commit.precondition = Some(CommitPrecondition::Uncreated);
         }
-        // The precondition would hold again if the file was created and has been removed since.
+        // An earlier attempt may have created the file, and another client may have removed it
+        // since. The precondition would then hold again, so repeat only a commit that was certainly
+        // not applied.
         return is_unapplied;
     }
     let is_append = |edit| matches!(edit, &Edit::Append(_));

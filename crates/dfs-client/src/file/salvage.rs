@@ -5,8 +5,9 @@
 //! its offset, and the rest of the inode is a hole. The commits that write it are idempotent, and
 //! are repeated through outages, in later sessions, and until a full cluster has room for them.
 //!
-//! Those holes look like data to whoever restores the entry. It is therefore created with a mark
-//! that says that it is incomplete, which is removed only once it has all of the file.
+//! A user who restores the trash entry cannot tell those holes from the file's real content. The
+//! entry is therefore created with an extended attribute that marks it as incomplete. The mark is
+//! removed only once the entry has all data of the file.
 
 use std::sync::Arc;
 
@@ -31,8 +32,8 @@ use crate::{
     data::write::{new_staging_inode, send_commit},
 };
 
-/// Maximum number of extents of one commit. A much larger one would be staged, which needs free
-/// quota.
+/// Maximum number of extents of one commit. A much larger commit would go through a temporary
+/// staging inode, which needs free quota.
 const COMMIT_EXTENTS_MAX: usize = 2048;
 
 /// A chunk of a dropped transaction.
@@ -52,14 +53,14 @@ pub(super) struct SalvagedWrites {
     /// The name of the file, if the cluster does not know it.
     pending_name: Option<DentryName>,
     chunks: Vec<SalvagedChunk>,
-    /// Whether `chunks` have all data of the file, because none of it is committed, cloned or
-    /// refused.
+    /// Whether `chunks` have all data of the file: no range is already committed or is a clone, and
+    /// no write was refused for lack of space.
     is_whole_file: bool,
 }
 
 impl SalvagedWrites {
-    /// Takes the data out of `transactions`, lowest first, which lie on `base_size` committed
-    /// bytes. Returns `None` if there is none.
+    /// Takes the data out of `transactions`, which are ordered oldest first and overlay a committed
+    /// file of `base_size` bytes. Returns `None` if they have no data.
     pub(super) fn take<'a, F: 'a>(
         transactions: impl Iterator<Item = &'a mut Transaction<F>>,
         mut base_size: u64,
@@ -127,7 +128,8 @@ impl SalvagedWrites {
         while !self.chunks.is_empty() {
             let (mut part, extents) = self.next_part();
             lost_bytes += match self.commit(id, &inode, &mut part).await {
-                // The directory may be gone, or no longer writable.
+                // The directory may be gone, or no longer writable. Try again in the client's root
+                // directory.
                 Err(error) if error.code() != ErrorCode::QuotaExceeded => {
                     let root = meta.subtree_root().await;
                     if std::mem::replace(&mut inode.parent, root) == root {
@@ -190,8 +192,9 @@ impl SalvagedWrites {
         (part, rest)
     }
 
-    /// Describes the trash entry `id`. Its name differs from that of the file, so that a restore by
-    /// path never takes it for an earlier version, and no limit on the entries of a path drops it.
+    /// Returns the inode to create for the trash entry `id`. The entry's name differs from the
+    /// file's name, so that a restore by path never mistakes the entry for an earlier version of
+    /// the file, and the limit on trash entries per path does not drop it.
     async fn trash_inode(&self, id: InodeId) -> Result<NewInode, Error> {
         let dentry = match &self.pending_name {
             Some(dentry) => dentry.clone(),
@@ -211,7 +214,8 @@ impl SalvagedWrites {
         })
     }
 
-    /// Returns the first name of the file, or its number in the highest directory if it has none.
+    /// Returns the first name of the file. If the file has no name, returns its inode number as a
+    /// name in the client's root directory.
     async fn committed_name(&self) -> Result<DentryName, Error> {
         let meta = self.context.meta();
         let ino = self.attr.ino.0;
@@ -225,8 +229,9 @@ impl SalvagedWrites {
     }
 
     /// Adds `part` to the trash entry `id`, which is created if necessary. Returns the number of
-    /// bytes whose chunks have been deleted. Afterwards `part` refers to the chunks of the entry,
-    /// so that one with further extents is not copied again.
+    /// bytes that are lost because their chunks have been deleted. Afterwards `part` refers to the
+    /// committed chunks, so that a chunk whose remaining extents go into the next commit is not
+    /// copied again.
     async fn commit(
         &self,
         id: InodeId,
@@ -262,7 +267,8 @@ impl SalvagedWrites {
             let size = self.attr.size;
             commit.edits.push(Edit::Extend { size });
 
-            // Chunks must not be abandoned while their commit is unresolved.
+            // While the outcome of the commit is unknown, dropping a group must not ask the leader
+            // to delete its chunks.
             for uploads in &groups {
                 uploads.set_cleanup(Cleanup::None);
             }
@@ -271,8 +277,8 @@ impl SalvagedWrites {
                 .as_ref()
                 .is_err_and(|error| error.code() == ErrorCode::ChunkMissing)
             {
-                // A storage node has been removed. Without a cleanup, the groups count as unusable,
-                // so the next round copies their chunks.
+                // A storage node has been removed. The groups keep `Cleanup::None`, for which
+                // `may_commit_in` is false, so the next round stores their chunks again.
                 continue;
             }
             if !result.as_ref().is_err_and(Error::is_ambiguous) {

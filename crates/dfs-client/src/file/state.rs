@@ -1,7 +1,8 @@
-//! The layers of an open file behind their lock, and waiting for them to change.
+//! The lock around an open file's layers (its committed and uncommitted content), and the means to
+//! wait for the layers to change.
 //!
-//! Every job of a file works on this state: reads, writes, uploads and commits. Whoever makes a
-//! change that another task may be waiting for calls [`OpenFileState::notify_changed`] afterwards.
+//! Reads, writes, uploads and commits all work on this state. A task that makes a change that
+//! another task may be waiting for calls [`OpenFileState::notify_changed`] afterwards.
 
 use std::sync::Arc;
 

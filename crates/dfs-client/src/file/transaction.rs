@@ -1,4 +1,9 @@
 //! Everything that one commit of a file will contain, and the uploads that belong to it.
+//!
+//! The leader promises space and quota to a session in advance, as a *grant*. A *charge* is the
+//! part of a grant that the client has set aside for one change. A transaction holds the charges of
+//! its changes until they are uploaded and committed. A *staging inode* is an unnamed file that
+//! holds a cloned range until the commit.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,9 +31,9 @@ use crate::{
 /// The space that is set aside for changes of a file's content.
 #[derive(Default)]
 pub(super) struct ContentCharges {
-    /// For the data that is not stored yet.
+    /// Cluster space for the data that is not stored yet.
     pub(super) storage: SpaceCharge,
-    /// For the growth of the file, until its commit.
+    /// Quota for the growth of the file, held until its commit.
     pub(super) quota: SpaceCharge,
 }
 
@@ -80,13 +85,15 @@ impl<F> Transaction<F> {
         self.ctime = Some(now);
     }
 
-    /// Empties the file. A write that was refused earlier is not missing from what follows.
+    /// Empties the file. An earlier refused write is forgotten, because it is not missing from the
+    /// new content.
     pub(super) fn replace_content(&mut self) {
         self.changes.replace();
         self.refusal = None;
     }
 
-    /// Records that the file has been cut to `size` bytes. If nothing is left, no write is missing.
+    /// Records that the file has been cut to `size` bytes. If the file is now empty, an earlier
+    /// refused write is forgotten.
     pub(super) fn record_truncation(&mut self, size: u64) {
         if size == 0 {
             self.refusal = None;
@@ -98,7 +105,7 @@ impl<F> Transaction<F> {
         self.refusal.get_or_insert_with(|| error.clone());
     }
 
-    /// Returns the error that has made the content a fragment, if it is one.
+    /// Returns the error of a refused write that is missing from the content, if there is one.
     pub(super) fn refusal(&self) -> Option<&Error> {
         self.refusal.as_ref()
     }
@@ -127,8 +134,9 @@ impl<F> Transaction<F> {
     /// Returns the quota that the transaction has yet to be charged if `added_bytes` more are put
     /// where the file has no data. `base` describes the content below.
     pub(super) fn missing_quota(&self, base: &Attr, added_bytes: u64) -> u64 {
-        // Both are upper bounds of the growth. The first one credits what has been cut off or
-        // replaced, and the second one is exact for a rewrite within a sparse file.
+        // `by_size` and `by_writes` are both upper bounds of the growth. `by_size` credits data
+        // that has been truncated or replaced, and `by_writes` is exact for a rewrite within a
+        // sparse file.
         let allocated = self
             .changes
             .allocated_bytes(base.size, base.allocated_bytes);
@@ -146,7 +154,8 @@ impl<F> Transaction<F> {
         self.grown_bytes = self.grown_bytes.saturating_add(added_bytes);
         self.charges.quota.merge(charges.quota);
         self.charges.storage.merge(charges.storage);
-        // A write is charged as if it began a chunk, but most extend or overwrite the buffer.
+        // Each write is charged with the overhead of a new chunk, but most writes extend or
+        // overwrite the current buffer. Give back the excess.
         self.charges
             .storage
             .shrink_to(self.changes.unstored_bytes());
@@ -161,7 +170,8 @@ impl<F> Transaction<F> {
             .shrink_to(self.changes.unstored_bytes());
     }
 
-    /// Charges the data of a new file that gets its name. Its clones have not counted so far.
+    /// Charges quota for the data of a new file that gets its name. Ranges that were cloned into
+    /// the file while it had no name have not been charged yet.
     pub(super) fn charge_for_name(&mut self, grants: &Arc<SpaceGrants>, subvolume: SubvolumeId) {
         let missing = self
             .changes
@@ -173,8 +183,8 @@ impl<F> Transaction<F> {
         self.charges.quota.merge(grants.overdraw(pool, missing));
     }
 
-    /// Returns the quota that the changes no longer need, because data was cut off. `base`
-    /// describes the content below.
+    /// Gives back the quota that the changes no longer need, because data was truncated. `base`
+    /// describes the content below this transaction.
     pub(super) fn release_unused_quota(&mut self, base: &Attr) {
         let allocated = self
             .changes
@@ -183,8 +193,8 @@ impl<F> Transaction<F> {
         self.charges.quota.shrink_to(growth);
     }
 
-    /// Has the chunks deleted that are no longer part of the file. `neighbor` is an inode that
-    /// exists in the file's subvolume.
+    /// Asks the cluster to delete the chunks that are no longer part of the file. `neighbor` is an
+    /// inode that exists in the file's subvolume.
     pub(super) fn release_unused_chunks(&mut self, neighbor: InodeId) {
         let chunks = self.changes.take_unused_chunks();
         if !chunks.is_empty() {
@@ -253,11 +263,11 @@ pub(super) enum Cleanup {
 /// Where the uploads of an [`UploadGroup`] get their space, and what they do if there is none.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpacePolicy {
-    /// The space has been set aside. A node can fail or the session can expire nevertheless, and an
-    /// upload that then finds no space fails.
+    /// The space has been set aside. An upload can still find no space, for example after a node
+    /// has failed or the session has expired, and it then fails.
     Granted,
-    /// Like `Granted`, but a lack of space is treated like an outage, because the file may already
-    /// count as closed.
+    /// Like `Granted`, but an upload that finds no space waits and retries. The application may
+    /// already have closed the file, and could not be told of an error.
     Retry,
     /// No space has been set aside. Each upload waits for a grant of its own, because it would
     /// otherwise take the space that other clients have been granted.
@@ -279,7 +289,8 @@ pub(super) struct UploadGroup {
     progress: Mutex<Option<Arc<CommitProgress>>>,
     /// The chunks that wait for [`Self::delete_unused`].
     unused: Mutex<Vec<ChunkRef>>,
-    /// The unnamed inode to which that function commits them. Locked while it does.
+    /// The unnamed inode to which `delete_unused` commits the unused chunks. The mutex is held
+    /// during that commit.
     disposal_inode: tokio::sync::Mutex<Option<(InodeId, PinGuard)>>,
     _pin: PinGuard,
 }
@@ -320,7 +331,9 @@ impl UploadGroup {
         Arc::ptr_eq(&self.session, session) && *self.cleanup.lock() == Cleanup::Abandon
     }
 
-    /// Keeps the `progress` of the commit, and with it the chunks that the commit has staged.
+    /// Keeps the `progress` of the commit alive. A very large commit first moves its chunks to
+    /// staging inodes, and `progress` pins those inodes, so that the data can still be saved if the
+    /// commit fails.
     pub(super) fn set_progress(&self, progress: Arc<CommitProgress>) {
         *self.progress.lock() = Some(progress);
     }
@@ -334,7 +347,8 @@ impl UploadGroup {
         *self.cleanup.lock() = cleanup;
     }
 
-    /// Replaces the policy [`SpacePolicy::Granted`]. Any other stays.
+    /// Sets the policy if the current policy is [`SpacePolicy::Granted`], and otherwise does
+    /// nothing.
     pub(super) fn set_space_policy(&self, policy: SpacePolicy) {
         let mut current = self.space_policy.lock();
         if *current == SpacePolicy::Granted {
@@ -363,7 +377,8 @@ impl UploadGroup {
         let group = Arc::clone(self);
         let delete = async move {
             if let Err(error) = group.delete_unused(neighbor).await {
-                // They become orphans once the upload is no longer pinned.
+                // The chunks become orphans, which the leader deletes, once the upload is no longer
+                // pinned.
                 let ino = group.upload_id.ino();
                 tracing::debug!(%ino, %error, "cannot delete the unused chunks of an open file");
             }
@@ -372,10 +387,12 @@ impl UploadGroup {
         tasks.spawn_until_stopped(Box::pin(delete));
     }
 
-    /// Has the cluster delete the unused chunks, while the others stay pinned for a later commit.
+    /// Asks the cluster to delete the unused chunks, while the group's other chunks stay pinned for
+    /// a later commit.
     ///
-    /// The cluster deletes each chunk that a commit lists and no edit uses. The file itself must
-    /// not be committed yet, so these are committed to an empty inode without a name.
+    /// The cluster deletes each chunk that a commit lists and no edit uses. It is too early to
+    /// commit the file itself, so the unused chunks are listed in a commit of an empty inode
+    /// without a name.
     async fn delete_unused(&self, neighbor: InodeId) -> Result<(), Error> {
         let meta = self.context.meta();
         // One request at a time, which takes all chunks that have accumulated during the previous
@@ -388,7 +405,8 @@ impl UploadGroup {
         let ino = match &*disposal_inode {
             Some((ino, _)) => *ino,
             None => {
-                // The neighbor may exist only in the write-behind log.
+                // The creation of `neighbor` may still be queued in the write-behind log, and the
+                // leader must know the inode.
                 meta.log().wait_for(meta.log().end()).await;
                 let ino = meta
                     .allocate_inode_in(&self.session, Retry::Forever)
@@ -425,7 +443,8 @@ impl UploadGroup {
                     Err(error) => error,
                 };
                 let policy = *self.space_policy.lock();
-                // Only the request for a grant has a deadline.
+                // Uploads retry forever, so `Stalled` can only mean that the request for a grant
+                // has timed out.
                 let is_stalled = matches!(error, Error::Stalled { .. });
                 let waits = matches!(policy, SpacePolicy::Retry | SpacePolicy::AwaitGrant)
                     && (error.is_lack_of_space() || is_stalled);

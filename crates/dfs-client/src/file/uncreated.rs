@@ -1,9 +1,9 @@
 //! Changes the name and the extended attributes of a file that its first commit has yet to create.
 //!
-//! Such a change only edits the [`PendingInode`], of which the first commit sends a copy. If it ran
-//! while that commit is in flight, it would report success and then vanish with the `PendingInode`.
-//! It therefore takes the commit lock, and finds the file either still uncreated or created. In the
-//! second case the caller sends an ordinary request instead.
+//! Such a change only edits the [`PendingInode`], of which the first commit sends a copy. A change
+//! that ran while that commit is in flight would report success, and then vanish with the
+//! `PendingInode`. A change therefore takes the commit lock, which waits for the commit. If the
+//! file has been created by then, the caller sends an ordinary request instead.
 
 use std::sync::Arc;
 
@@ -22,8 +22,9 @@ use crate::{
 };
 
 /// A file that was not created when its commit lock was taken, and that this client cannot create
-/// before the lock is released. A client that shares the reservation of its name still can, and a
-/// concurrent read may notice that, so the [`PendingInode`] may be gone at any time.
+/// before the lock is released. Another client that has opened the same new name shares the
+/// reservation, and can still create the file. A concurrent read may notice that, so the
+/// [`PendingInode`] may be gone at any time.
 pub(super) struct UncreatedFile<'a> {
     file: &'a ClusterFile,
     _commit_guard: tokio::sync::MutexGuard<'a, ()>,
@@ -42,7 +43,7 @@ impl<'a> UncreatedFile<'a> {
                 if !file.is_logged() {
                     return Ok(guard);
                 }
-                // The log needs the lock to send the commit.
+                // The write-behind log needs the lock to send the commit.
                 drop(guard);
                 file.meta().drain_log().await?;
             }
@@ -100,8 +101,9 @@ impl<'a> UncreatedFile<'a> {
         let Some(uncreated) = Self::lock(file).await? else {
             return Ok(false);
         };
-        // Other clients may share the reservation. Creating the inode without a name ends it for
-        // them too; otherwise the name would come back with this inode number.
+        // Other clients may have opened the same new name, and share the reservation and its inode
+        // number. Creating the inode without a name ends the reservation for them too. Otherwise
+        // their commit would bring the removed name back.
         if let Some((session, commit)) = unlinked_creation(state) {
             let committed =
                 send_commit(state.meta(), &session, commit, Retry::UntilDeadline).await?;

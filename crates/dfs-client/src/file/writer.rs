@@ -5,9 +5,11 @@
 //! other client sees them before the commit.
 //!
 //! A change is accepted only once the space for its upload and its commit is set aside, because
-//! shells and many other programs ignore the error of close(2). The pages of a mapping are the
-//! exception: the program has long since stored into them, so they are accepted in any case, and
-//! wait for room.
+//! shells and many other programs ignore the error of close(2). The space comes from the session's
+//! *grants*, which the leader has promised in advance; the part that a change takes is its
+//! *charge*. Dirty pages of a memory mapping are the exception. The program has already modified
+//! them and cannot be told of an error, so they are always accepted, and their upload waits for
+//! room.
 
 use std::sync::Arc;
 
@@ -39,7 +41,7 @@ pub(super) enum WritePosition {
     End(AppendEnd),
 }
 
-/// One atomic step of a change, as far as space and the write-behind log are concerned.
+/// One atomic step of a change, described by what determines its need for space.
 #[derive(Clone, Copy)]
 enum ContentStep {
     /// Buffers this many bytes.
@@ -60,10 +62,11 @@ impl ContentStep {
     }
 }
 
-/// What a step had to wait for without the write lock.
+/// The result of an attempt to take the write lock together with the space for a step.
 enum LockOutcome<'a> {
     Locked(WriteGuard<'a>),
-    /// This much is missing from the grant for the pool.
+    /// The session's grant for this pool (the cluster's space or a quota) is short by this amount.
+    /// The caller waits for more without holding the write lock.
     NeedsSpace(SpacePool, u64),
 }
 
@@ -73,7 +76,8 @@ struct StepCharges {
     charges: ContentCharges,
     /// Bytes that the step puts where the file has no data.
     added_bytes: u64,
-    /// The kinds of space without which the step goes ahead.
+    /// The kinds of space that were refused. The step goes ahead without them, because its writer
+    /// cannot be told of an error.
     waived: Vec<SpaceKind>,
 }
 
@@ -113,7 +117,8 @@ impl StepCharges {
         self.added_bytes = added_bytes;
         let subvolume = layers.subvolume();
         let quota_bytes = layers.missing_quota(added_bytes);
-        // Otherwise, each page would wait for a refusal of its own.
+        // The file already has data that is waiting for space. Do not ask again, or each page of a
+        // mapping would wait for its own refusal from the leader.
         if step.is_unattended() && layers.lacks_grant() && self.has_storage() {
             self.waived.push(SpaceKind::Storage);
         }
@@ -127,7 +132,8 @@ impl StepCharges {
             let missing = bytes.saturating_sub(charge.amount());
             let grants = state.meta().sessions().space();
             if self.waived.contains(&kind) {
-                // An upload gets a grant of its own, but the commit does not.
+                // The upload later requests its own grant for storage space. The commit requests no
+                // quota, so the quota is charged now, even beyond the grant.
                 if kind == SpaceKind::Bytes {
                     charge.merge(grants.overdraw(pool, missing));
                 }
@@ -151,8 +157,8 @@ impl StepCharges {
     ) -> Result<(), Error> {
         let settled = async {
             if pool.kind == SpaceKind::Storage {
-                // The leader evicts trash only for data that the storage nodes have, not for
-                // grants.
+                // Upload all buffered data. The leader evicts trash to make room only for data that
+                // the storage nodes have, and not for space that is merely granted.
                 state.context().registry().upload_all();
             }
             let settled = state.wait_for(|layers| layers.is_settled().then_some(()));
@@ -166,7 +172,9 @@ impl StepCharges {
                 self.waived.push(pool.kind);
                 return Ok(());
             }
-            // A log is complete at any length, so it keeps its lines and can go on later.
+            // A file that is appended to, such as a log file, is valid at any length. It is
+            // therefore not marked as incomplete: its earlier appends can be committed, and later
+            // ones may succeed.
             (charged, ContentStep::Write(WritePosition::End(_), _)) => charged?,
             (Err(error @ Error::SpaceRefused(_)), _) => {
                 state.lock().record_refused_write(state.context(), &error);
@@ -281,12 +289,12 @@ impl<'a> ContentWriter<'a> {
         Ok(())
     }
 
-    /// Takes the write lock for a change of the bytes before the offset `reach`, and the space for
-    /// its `first` step. A write passes the number of its bytes.
+    /// Takes the write lock for a change that extends up to the offset `reach`, and the space for
+    /// its `first` step. `written_bytes` is the length of a write, and `None` for other changes.
     ///
-    /// The change may have to wait for a commit, or for the write-behind log, also when it waits
-    /// for space. Both take the write lock themselves, so it is released meanwhile, and the
-    /// conditions are checked again afterwards.
+    /// The change may have to wait for a commit or for the write-behind log, and waiting for space
+    /// can involve both. Commits and the log take the write lock themselves, so the lock is
+    /// released during the wait, and the conditions are checked again afterwards.
     async fn lock(
         file: &'a ClusterFile,
         reach: u64,
@@ -305,13 +313,16 @@ impl<'a> ContentWriter<'a> {
                         Box::pin(file.commit(CommitMode::Background)).await?;
                         continue;
                     }
-                    // First, because the grants end with the session.
+                    // Get a live session before taking space, because the grants end with their
+                    // session.
                     state.ensure_session().await?;
                     if let Some((pool, amount)) = space.try_complete(state, first) {
                         return Ok(LockOutcome::NeedsSpace(pool, amount));
                     }
                     let reserve = |bytes| state.meta().log().reserve(bytes);
-                    // Data that waits for room would hold up the log, and with it every removal.
+                    // Data for which there is no room must stay out of the write-behind log. The
+                    // log is sent in order, so the data would block all later changes, including
+                    // removals that would free space.
                     let loggable_bytes = written_bytes.filter(|_| space.waived.is_empty());
                     if state.lock().admit_change(loggable_bytes, reserve) {
                         return Ok(LockOutcome::Locked(guard));
@@ -346,8 +357,9 @@ impl<'a> ContentWriter<'a> {
                 .checked_end(self.file.size(), data.len() as u64)?;
         }
         for (index, piece) in data.chunks(ATOMIC_WRITE_BYTES).enumerate() {
-            // A write of several pieces is too large for the log, so the log does not need this
-            // file's write lock while the write waits for space.
+            // Waiting for space under the write lock cannot deadlock here. A write of several
+            // pieces is too large for the write-behind log, so the file is not in the log, and the
+            // log does not need the lock.
             let step = ContentStep::Write(position, piece.len() as u64);
             while index > 0
                 && let Some((pool, amount)) = self.space.try_complete(self.state, step)

@@ -138,7 +138,8 @@ pub enum Error {
         /// The error of each replica.
         tried: AttemptLog,
     },
-    /// The capability for a chunk is not accepted. The file's layout provides a new one.
+    /// The capability for a chunk, the signed token that authorizes reading it, is not accepted.
+    /// Fetching the file's layout again provides a new capability.
     #[error("cannot read chunk {chunk}: its capability is not accepted{tried}")]
     CapabilityRejected {
         /// Id of the chunk.
@@ -200,8 +201,8 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
-    /// The name of a new file was reserved under an exclusive lease that has lapsed, and another
-    /// client has changed the directory since.
+    /// The client reserved the name of a new file locally, under an exclusive lease on the
+    /// directory. The lease has since timed out, and another client has changed the directory.
     #[error(
         "cannot create inode {ino}: this client did not respond for a while, and another one has changed the directory meanwhile; write the file again"
     )]
@@ -209,7 +210,8 @@ pub enum Error {
         /// The file.
         ino: InodeId,
     },
-    /// The previous process has ended with changes in its log.
+    /// The previous server process of this mount has ended while its write-behind log still had
+    /// changes that it had not sent.
     #[error(
         "logged changes were lost with the previous server; no further change is accepted until the mount point is synced"
     )]
@@ -223,7 +225,7 @@ pub enum Error {
         changes: usize,
         /// Number of new files among them.
         files: usize,
-        /// Number of those that were saved to the trash.
+        /// Number of the new files that were saved to the trash.
         trashed: usize,
         /// Why the first change has failed.
         source: Box<Error>,
@@ -461,7 +463,8 @@ pub enum CopyError {
         /// Path in the cluster.
         path: String,
     },
-    /// The manifest belongs to an upload to another cluster.
+    /// The manifest, the local progress record of an upload, belongs to an upload to another
+    /// cluster.
     #[error(
         "cannot resume from the manifest {}: it belongs to cluster {recorded}, but this is cluster \
          {current}; resume the upload there, or upload without --resume",

@@ -13,7 +13,8 @@ pub struct Options {
     /// Addresses (`host[:port]`) of metadata nodes; the default port is 4001. One reachable node is
     /// enough.
     pub meta: Vec<String>,
-    /// Authenticate this client. It renews them, and writes them back to their file.
+    /// The credentials with which this client authenticates. The client renews them, and writes
+    /// them back to their file.
     pub credentials: Credentials,
     /// Identifies this client to administrators, for example by host, pid and mount point.
     pub description: String,
@@ -37,8 +38,8 @@ pub struct Options {
     pub retry_attempts_max: Option<u32>,
     /// Memory limit for the write buffers and read-ahead of all files, in bytes.
     pub memory_bytes: u64,
-    /// Concurrent chunk uploads per file. A hard disk commits eight chunks together, and needs some
-    /// more to write meanwhile.
+    /// Concurrent chunk uploads per file. A storage node makes eight chunks durable together on a
+    /// hard disk, and needs further chunks to write in the meantime.
     pub parallel_uploads: usize,
     /// Size of each read from a local file, in bytes.
     pub frame_bytes: usize,
@@ -48,8 +49,8 @@ pub struct Options {
     /// This host's name in storage node addresses. Replicas on local nodes are preferred.
     pub local_host: Option<String>,
     /// Keep data that was read in a local directory, for this and later clients. A fault of the
-    /// cache never fails a read. Its index and its fill queue use up to three eighths of
-    /// `memory_bytes` in addition.
+    /// cache never fails a read. The cache's index and its queue of data to be written use up to
+    /// three eighths of `memory_bytes` in addition.
     pub disk_cache: Option<DiskCacheOptions>,
     /// Read replicas on this host directly from their files, through descriptors that their storage
     /// node passes. The data is still verified.

@@ -1,11 +1,13 @@
-//! The data path of mirrors, backups and restores: reads the snapshot stream with its data, and
-//! writes it to a cluster.
+//! The data path of mirrors, backups and restores: reads a snapshot stream with its data, and
+//! writes it to a cluster. A *snapshot stream* is the difference between a snapshot and an earlier
+//! one, the *base*. It is a sequence of records, such as an added name or a changed range of a
+//! file, divided into *pages*. The receiving cluster is the *target*.
 //!
-//! The metadata leaders exchange only records. For each page, [`read`] fetches the data from a
-//! [`StreamSource`] and packs it into new chunks. [`send`] stores these on the target's storage
-//! nodes, several pages at a time, and applies the pages in order.
+//! The metadata leaders handle only the records, and no file data. For each page, [`read`] fetches
+//! the data from a [`StreamSource`] and packs it into new chunks. [`send`] stores these on the
+//! target's storage nodes, several pages at a time, and applies the pages in order.
 //!
-//! It exists only with the Cargo feature `snapshot-stream`, and is not part of the SDK.
+//! This module exists only with the Cargo feature `snapshot-stream`, and is not part of the SDK.
 
 mod clones;
 mod repack;
@@ -43,14 +45,15 @@ use crate::{
     state::session::Session,
 };
 
-/// The number of records that a page may have, unless the target finds that too much work.
+/// Maximum number of records in a page. The sender uses smaller pages after the target has rejected
+/// a page as too much work.
 pub const PAGE_RECORDS_MAX: u32 = 4096;
 /// The number of pages after which a reduced page size is raised again.
 const SMALL_PAGES_MAX: u64 = 256;
 /// The number of pages whose data is being read.
 const PAGES_READ_MAX: usize = 2;
-/// The number of pages whose data is being stored. With the one that waits and the one that is
-/// being applied, this bounds the data that an interrupted transfer repeats.
+/// The number of pages whose data is stored concurrently. One more page may wait to be applied, and
+/// one is being applied. Together they bound the data that an interrupted transfer sends again.
 const PAGES_STORED_MAX: usize = 3;
 /// The number of extents that are read at a time for a digest.
 const DIGEST_EXTENTS: usize = 2;
@@ -61,9 +64,9 @@ const PROBES_MAX: usize = 32;
 /// An error of one end of a stream.
 #[derive(Debug)]
 pub enum SendError<E> {
-    /// Of the [`StreamSource`].
+    /// The [`StreamSource`] has failed.
     Source(E),
-    /// Of the cluster that receives.
+    /// The receiving cluster has failed.
     Target(Error),
     /// The source has lost data of the file with this relative path, and the target cannot skip it.
     Lost(Vec<u8>),
@@ -71,7 +74,7 @@ pub enum SendError<E> {
 
 /// Where the pages of one stream and their data come from.
 pub trait StreamSource {
-    /// Why it cannot be read.
+    /// The error of reading the source.
     type Error;
 
     /// The pages from `cursor` to the end, with about `records_max` records at most.
@@ -81,8 +84,8 @@ pub trait StreamSource {
         records_max: u32,
     ) -> impl Stream<Item = Result<v1::StreamPage, Self::Error>>;
 
-    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page. They are
-    /// `None` if the source has lost them.
+    /// Returns the bytes of each of `slices`, which refer to the `chunks` of one page. An element
+    /// is `None` if the source has lost that slice.
     fn read_data(
         &self,
         chunks: Vec<v1::ChunkRef>,
@@ -105,7 +108,8 @@ pub struct SnapshotReader<'a> {
 }
 
 impl<'a> SnapshotReader<'a> {
-    /// Without a base, the stream contains the whole snapshot.
+    /// Creates a reader of the changes from `base` to `snapshot`. Without a base, the stream
+    /// contains the whole snapshot.
     #[must_use]
     pub fn new(client: &'a Client, base: Option<SnapshotId>, snapshot: SnapshotId) -> Self {
         Self {
@@ -116,9 +120,9 @@ impl<'a> SnapshotReader<'a> {
         }
     }
 
-    /// Whether `error` shows that the cluster lacks `range`. A read that fails although the leader
-    /// still hears from a replica is an outage of this client, and must not make a backup skip the
-    /// file.
+    /// Returns whether `error` shows that the cluster has lost `range`: no replica is good, or all
+    /// replicas are on dead nodes. If the leader still hears from a node with a replica, only this
+    /// client cannot reach it, and a backup must not skip the file for that reason.
     fn is_lost(&self, range: &ChunkRange, error: &Error) -> bool {
         let is_gone = |id| {
             self.client
@@ -218,9 +222,9 @@ impl StreamSource for SnapshotReader<'_> {
 /// A page with its data.
 #[derive(Debug)]
 pub struct PackedPage {
-    /// It lists no chunks.
+    /// The records. The page's own list of chunks is empty, because its ranges refer to `chunks`.
     pub page: v1::StreamPage,
-    /// The chunks that its ranges refer to. Each has data of one file.
+    /// The data that the page's ranges refer to. Each chunk has data of only one file.
     pub chunks: Vec<Bytes>,
 }
 
@@ -344,10 +348,11 @@ pub struct StreamPlan {
     pub request: v1::Receive,
     /// Bytes per second.
     pub rate_limit: Option<NonZeroU64>,
-    /// Whether data that the source has lost is sent as such. Otherwise it fails the transfer.
+    /// Whether a range whose data the source has lost is sent as a record that marks it as lost.
+    /// Otherwise such a range fails the transfer.
     pub skips_lost_data: bool,
-    /// Whether the exemptions from expiry are sent. A target of an earlier release would refuse
-    /// them.
+    /// Whether the stream tells the target what is exempt from the expiry of old files. A target of
+    /// an earlier release would refuse that information.
     pub sends_exemptions: bool,
 }
 
@@ -405,7 +410,8 @@ pub async fn send<S: StreamSource>(
         .map_err(SendError::Target)?;
     loop {
         match sender.send_from(source, &mut cursor, &mut on_page).await {
-            // The work of a record depends on how fragmented the target's file is.
+            // The target's work for a record depends on how fragmented its file is, which the
+            // sender cannot know. Retry with smaller pages.
             Err(SendError::Target(error))
                 if error.code() == ErrorCode::TooLarge && sender.records_max > 1 =>
             {
@@ -419,8 +425,8 @@ pub async fn send<S: StreamSource>(
     }
 }
 
-/// Writes `data` at `offset` of the file that has the relative `path` in the base. It must precede
-/// the first page of the stream, which may change those bytes.
+/// Writes `data` at `offset` of the file that has the relative `path` in the base. The call must
+/// precede the first page of the stream, which may change those bytes.
 ///
 /// # Errors
 /// The data cannot be stored, or the target rejects it.
@@ -522,8 +528,9 @@ impl<'a> StreamSender<'a> {
                     return Ok(StreamProgress::Partial);
                 }
                 count += 1;
-                // Not only for the page that has met the outage: later ones may clone its lost
-                // ranges.
+                // Data on dead storage nodes will probably return, so the target must be able to
+                // list every file that lacks such data. This also applies to later pages, because
+                // they may clone the lost ranges.
                 page.allows_unlisted_files &= !source.has_met_outage();
                 if !self.plan.sends_exemptions {
                     page.page.exemptions = None;
@@ -563,7 +570,8 @@ impl<'a> StreamSender<'a> {
         data: &Bytes,
     ) -> Result<ChunkRef, Error> {
         self.pacer.wait(data.len()).await;
-        // Only the target knows which ranges replace data, so it checks the quota with the page.
+        // Only the target knows which ranges replace existing data, so it checks the quota when it
+        // applies the page, and not during this upload.
         let writer = self.target.writer();
         writer
             .charge_and_store(self.plan.target_subvolume, upload_id, index, data)

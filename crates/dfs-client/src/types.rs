@@ -75,13 +75,13 @@ impl PutCondition {
 /// The result of [`Client::lookup_path`](crate::Client::lookup_path).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PathLookup {
-    /// The inodes of the leading names. They end with one that is not a directory, or before a name
-    /// that does not exist.
+    /// The attributes of the inodes along the path. The list ends early after an inode that is not
+    /// a directory, or before a name that does not exist.
     pub attrs: Vec<Attr>,
     /// The requested extended attributes of the last name, if all names exist.
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The seconds after their last change at which files expire in the subvolume of the last
-    /// inode; `None` if they stay.
+    /// The time in seconds after its last change at which a file expires, in the subvolume of the
+    /// last inode. `None` if files do not expire there.
     pub expire_after_s: Option<u32>,
 }
 
@@ -258,7 +258,8 @@ pub struct StatFs {
     pub inodes: u64,
     /// Replication factor of the subvolume or the cluster.
     pub replication: u32,
-    /// The scheme with which its cold data is encoded; `None` if it stays replicated.
+    /// The erasure coding scheme for the subvolume's cold data; `None` if the data stays
+    /// replicated.
     pub erasure: Option<ErasureScheme>,
     /// Quota of the subvolume; unlimited outside of subvolumes.
     pub quota: Quota,
@@ -267,7 +268,8 @@ pub struct StatFs {
 }
 
 impl StatFs {
-    /// Converts raw bytes to the bytes of large files that they hold, once these are cold.
+    /// Returns how many bytes of large files fit into `raw_bytes` of disk space, with erasure
+    /// coding if it is configured, and otherwise with replication.
     #[must_use]
     pub fn usable_bytes(&self, raw_bytes: u64) -> u64 {
         match self.erasure {

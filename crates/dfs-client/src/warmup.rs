@@ -24,8 +24,8 @@ use crate::{
 const WINDOW_BYTES: u64 = 64 << 20;
 /// Maximum number of chunks of one file that are loaded concurrently.
 const CONCURRENT_CHUNKS: usize = 8;
-/// How often the layout of a window is fetched again because a chunk was replaced or its capability
-/// has expired.
+/// How many times the layout of a window is fetched again because a chunk was replaced or its
+/// capability has expired.
 const RELOADS_MAX: usize = 3;
 
 /// Loads a set of files into the disk cache, and detects when they do not fit together. Created by
@@ -33,7 +33,8 @@ const RELOADS_MAX: usize = 3;
 pub struct CacheWarmup {
     files: Arc<FileContext>,
     fetcher: Arc<ChunkFetcher>,
-    /// Logical time of the index at the start.
+    /// The logical clock of the cache's index when the warmup started. It identifies the chunks
+    /// that have been used since.
     started: u64,
     completed_bytes: AtomicU64,
     fetched_bytes: AtomicU64,
@@ -123,7 +124,8 @@ impl CacheWarmup {
         }
     }
 
-    /// Loads the whole chunk, because a read may also fetch overwritten bytes between its extents.
+    /// Loads the whole chunk, even if the file uses only parts of it. A read may fetch the unused
+    /// bytes between two extents too, and would otherwise miss the cache.
     async fn load_chunk(&self, chunk: Arc<ChunkRef>) -> Result<(), Error> {
         let cache = disk_cache(&self.files)?;
         let fetch = async {

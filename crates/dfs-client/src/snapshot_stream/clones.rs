@@ -1,7 +1,9 @@
-//! Sends data that several files share only once in a transfer.
+//! Sends a chunk that several files share only once in a snapshot transfer. Later ranges with the
+//! same data become clones of the first range.
 //!
-//! The sender of the stream finds clones of files in the base. It keeps no state between pages, so
-//! the clones among new files are found here. A chunk that is forgotten is sent again.
+//! The leader that produces the stream detects clones of files in the base snapshot. It keeps no
+//! state between pages, so the clones among new files are detected here. If a chunk has been
+//! evicted from the detector's cache, its data is sent again.
 
 use std::{collections::HashMap, num::NonZeroUsize, sync::Arc};
 
@@ -12,9 +14,9 @@ use lru::LruCache;
 const CHUNKS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not zero");
 /// Files in deeper directories are not remembered, which bounds the memory.
 const DEPTH_MAX: usize = 64;
-/// Once the paths of the sources have added this many bytes of names to a page, its further data is
-/// sent again. Each range can have another source, and their paths together could exceed the size
-/// of a request.
+/// A clone adds the path of its source file to the page. Once these paths have added this many
+/// bytes of names, the rest of the page is sent as data instead. Each range can have another
+/// source, so the paths could otherwise exceed the maximum size of a request.
 const SOURCE_NAME_BYTES_MAX: usize = 4 << 20;
 
 /// The names from the top directory to a file, each with [`v1::InodeLocator::in_base`].

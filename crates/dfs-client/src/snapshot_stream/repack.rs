@@ -1,4 +1,5 @@
-//! Packs the data of a page into chunks for the target, without the blocks that it has already.
+//! Packs the data of one page of a snapshot stream into chunks for the receiving cluster. Blocks
+//! that are unchanged from the previous snapshot are left out.
 
 use bytes::Bytes;
 use dfs_proto::v1::{self, stream_range::Content, stream_record::Kind};

@@ -60,18 +60,20 @@
 //! # Concurrency
 //!
 //! Every component has its own lock and holds references only to the components that are created
-//! before it in `Leader::new`. It may call those while holding its lock, so that is the lock order.
-//! No lock is held across an `await`, except the one that serializes changes to the settings of
-//! subvolumes, and the passes of `expiry`. Reading the replicated state takes no lock, but may wait
+//! before it in `Leader::new`. A component may call those earlier components while holding its
+//! lock, so the lock order is from later to earlier components. Only `tokio::sync::Mutex`es are
+//! held across an `await`. They serialize whole operations, such as changes to the settings of
+//! subvolumes and the passes of `expiry`. Reading the replicated state takes no lock, but may wait
 //! for the disk.
 //!
 //! Client requests never wait for planning. The planners (`repair`, `rebalance`, `trim`,
-//! `compaction`, `stripes`, `gc`) work on a snapshot of the replicated state and on copies of the
-//! node and pin tables, and mutations, renewals, file locks and allocations take neither a
-//! planner's lock nor that of the job table. A planner reads records inside `allow_blocking`, a
-//! bounded number per round, and keeps no snapshot between rounds. These locks are
-//! `PlannerMutex`es, so a heartbeat that waits for one delays no other task. Allocation reads a
-//! status that `gc` publishes, and mutations send messages to `replicas`.
+//! `compaction`, `stripes`, `gc`) are the components that decide which background work to do. They
+//! work on a snapshot of the replicated state and on copies of the node and pin tables. Mutations,
+//! renewals, file locks and allocations take neither a planner's lock nor that of the job table. A
+//! planner reads records inside `allow_blocking`, a bounded number per round, and keeps no snapshot
+//! between rounds. The locks of the planners and of the job table are `PlannerMutex`es, so a
+//! heartbeat handler that waits for such a lock delays no other task. Allocation reads a status
+//! that `gc` publishes, and mutations send messages to `replicas`.
 //!
 //! Every background task runs independently: an error or panic in one is logged, and affects
 //! neither its next round nor the other tasks.
@@ -281,18 +283,20 @@ impl Leader {
         self.term.check_session(session).await
     }
 
-    /// Returns the subvolumes that get no new data because of their unlinked open files.
+    /// Returns the subvolumes that may store no new data, because their unlinked but still open
+    /// files exceed their limits.
     pub(crate) fn unlinked_excess(&self) -> Arc<chunks::gc::unlinked_files::UnlinkedExcess> {
         self.gc.unlinked_excess()
     }
 
-    /// Counts the file `ino`, which is older than `subvolume` and not in it, among its unlinked
-    /// files.
+    /// Counts the unlinked file `ino` among the unlinked files of `subvolume`, although the file is
+    /// older than the subvolume and does not belong to it.
     pub(crate) fn adopt_unlinked_file(&self, ino: InodeId, subvolume: SubvolumeId) {
         self.gc.adopt(ino, subvolume);
     }
 
-    /// Releases the quota of the trees among the trash entries that have just been `dropped`.
+    /// Releases the quota that removed directory trees still use. `dropped` lists the trash entries
+    /// that have just been dropped; only the trees among them are affected.
     pub(crate) async fn dismantle_trees(&self, dropped: Vec<InodeId>) -> Result<(), RpcError> {
         self.gc.dismantle_trees(dropped).await
     }
@@ -433,19 +437,19 @@ pub(crate) async fn run_scan<R: Send + 'static>(
     result.map_err(|source| LeaderError::ScanFailed { source })
 }
 
-/// Converts a duration to nanoseconds of cluster time, saturating.
+/// Converts a duration to nanoseconds (the unit of the cluster's timestamps), saturating.
 fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// Converts a cluster time to seconds, saturating.
+/// Converts a timestamp in nanoseconds to seconds, saturating.
 pub(crate) fn whole_seconds(ns: i64) -> u32 {
     u32::try_from(ns.max(0) / 1_000_000_000).unwrap_or(u32::MAX)
 }
 
 /// Returns the time between two searches for the files or chunks that have reached an age of
-/// `after_s`. Each is then read a bounded number of times before it is due, and is late by about
-/// 4 % at most.
+/// `after_s`: 1/24 of that age, and at most a day. The searches then read a file or chunk a bounded
+/// number of times before it is due, and find it at most about 4 % late.
 fn aging_interval(after_s: u32) -> Duration {
     Duration::from_secs((after_s / 24).min(24 * 3600).into())
 }

@@ -1,14 +1,20 @@
-//! `BucketLifecycle`: the expiry policies that the S3 lifecycle rules of a bucket set.
+//! The `BucketLifecycle` RPC, which reads or replaces the S3 lifecycle rules of a bucket. A bucket
+//! is a top-level directory, and a rule makes the files below one prefix expire.
 //!
-//! A rule is an [`Expiry::Rule`] on the subvolume at its directory. A replacement repeatedly
-//! compares the state with the request and applies one change, so a retry continues where an
-//! earlier attempt has stopped, and an unchanged configuration changes nothing. No rule changes
-//! until all new subvolumes are converted.
+//! A rule is stored as the policy [`Expiry::Rule`] of a subvolume, so the directory of its prefix
+//! must first become a subvolume. That needs a *conversion*, which assigns the existing inodes to
+//! the subvolume in the background. A replacement of the rules repeatedly compares the state with
+//! the request and applies one change. A retry therefore continues where an earlier attempt has
+//! stopped, and an unchanged configuration changes nothing. No rule changes until all new
+//! subvolumes are converted.
 //!
-//! This is the only way for a client to create subvolumes, so their number and the rate of changes
-//! are limited. The bucket itself becomes a subvolume first. Removing a tree and creating a
-//! subvolume walk up from every subvolume of the same level, so a tenant could otherwise make them
-//! fail for others, by moving the directory of a rule to the bottom of a very deep tree.
+//! This RPC is the only way for a client to create subvolumes, so their number and the rate of
+//! changes are limited.
+//!
+//! The bucket itself becomes a subvolume before any directory in it. Removing a tree and creating a
+//! subvolume both walk up the directory tree from every subvolume at the same nesting level. If the
+//! subvolumes of rules were at the top level, a tenant could make those operations fail for other
+//! tenants, by moving the directory of a rule to the bottom of a very deep tree.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -43,18 +49,21 @@ use crate::{
 /// Maximum number of directories with a rule in one bucket.
 const RULES_MAX: usize = 50;
 /// Maximum number of subvolumes that the rules of one bucket have created. During a replacement,
-/// those of the old and of the new rules exist together, in that of the bucket. A restricted
-/// credential has at most one bucket in its scope.
+/// the subvolumes of the old and of the new rules exist together, in addition to the bucket's own
+/// subvolume. A credential that is confined to a subtree reaches at most one bucket, so this also
+/// limits each tenant.
 const BUCKET_SUBVOLUMES_MAX: usize = 2 * RULES_MAX + 1;
-/// The same for all buckets: an eighth of the subvolumes that a cluster can have.
+/// Maximum number of subvolumes that the rules of all buckets have created: an eighth of the
+/// subvolumes that a cluster can have.
 const RULE_SUBVOLUMES_MAX: usize = 2048;
 /// Maximum number of names in a prefix. It also bounds the search for the bucket of a subvolume.
 const PREFIX_DEPTH_MAX: usize = 32;
-/// The unit of rules in S3. With a shorter time, the leader would traverse the directory all the
-/// time.
+/// Minimum expiry time of a rule: one day, which is the unit of rules in S3. With a shorter time,
+/// the leader would search the directory for expired files all the time.
 const AFTER_MIN_S: u32 = 24 * 3600;
-/// Creating or removing a subvolume recalls all exclusive leases. A bucket
-/// therefore gets one change per interval, and can save up enough to replace all of its rules.
+/// Creating or removing a subvolume recalls the exclusive directory leases of all clients, which
+/// slows them down. A bucket therefore gets one change per interval, and can save up enough changes
+/// (`CHANGE_BURST`) to replace all of its rules.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(30);
 const CHANGE_BURST: u32 = 256;
 
@@ -137,8 +146,8 @@ pub(crate) async fn handle_bucket_lifecycle(
     result
 }
 
-/// A rule deletes files whatever their permissions are, so it needs the rights that `RemoveTree`
-/// needs.
+/// Checks that the caller's credential covers the whole bucket and does not map user ids. A rule
+/// deletes files whatever their permissions are, so it needs the same rights as `RemoveTree`.
 fn check_scope(caller: &Caller, bucket: &str) -> Result<(), RpcError> {
     if !is_directory_name(bucket) {
         return Err(invalid("the name of the bucket is invalid"));
@@ -237,12 +246,15 @@ async fn apply(
         RuleChange::Set(id, after_s) => {
             let derive = move |_: &Subvolume| Change::SetRule(after_s);
             leader.subvolumes().update(id, derive).await?;
-            // The conversion has run in the background, and nobody has waited for its recalls yet.
+            // The conversion has changed inodes in the background. The clients' cache leases on
+            // them were recalled only afterwards, and nobody has waited for those recalls yet.
             leader.leases().recall_unannounced(None).await;
             Ok(format!("files expire after {after_s} s"))
         }
         RuleChange::Clear(id) => {
-            // The subvolume may be removed, which concerns clients just like in `apply_change`.
+            // Clearing the rule may remove the subvolume. As in `apply_change`, suspend exclusive
+            // leases during the change, and afterwards wait for the recalls of cache leases that it
+            // has caused.
             let pause = leader.leases().pause_exclusive().await;
             let derive = |_: &Subvolume| Change::SetRule(0);
             leader.subvolumes().update(id, derive).await?;
@@ -266,7 +278,7 @@ enum RuleChange {
     Clear(SubvolumeId),
 }
 
-/// Returns the seconds of the rule of a subvolume.
+/// Returns the expiry time in seconds that a lifecycle rule has set on `subvolume`, if any.
 fn rule_of(subvolume: &Subvolume) -> Option<u32> {
     match subvolume.policy.expiry? {
         Expiry::Rule(seconds) => Some(seconds.get()),
@@ -274,7 +286,8 @@ fn rule_of(subvolume: &Subvolume) -> Option<u32> {
     }
 }
 
-/// A bucket in one state. Its errors name only paths in the bucket.
+/// A view of a bucket in one version of the metadata. Its errors name only paths in the bucket,
+/// because the caller may not be allowed to see others.
 struct BucketView<'a> {
     namespace: NamespaceView<'a>,
     name: &'a str,
@@ -311,7 +324,8 @@ impl<'a> BucketView<'a> {
         self.namespace.subvolumes().policy_of(subvolume.id).expiry == Some(Expiry::Never)
     }
 
-    /// Returns all rules, including those that an exemption suspends.
+    /// Returns all rules, including the rules that have no effect because an administrator has
+    /// turned expiry off.
     fn rules(&self) -> RuleMap {
         self.managed_subvolumes()
             .filter_map(|(prefix, subvolume)| Some((prefix, rule_of(subvolume)?)))
@@ -326,8 +340,8 @@ impl<'a> BucketView<'a> {
     }
 
     /// Returns the subvolumes that have a rule or were created for one, with their prefixes. They
-    /// are found by their present place, because a mount can rename a directory. A rule has no
-    /// effect in a mirror's target.
+    /// are found by their present place, because a mount can rename a directory. Subvolumes in the
+    /// target of a mirror are left out, because a rule has no effect there.
     fn managed_subvolumes(&self) -> impl Iterator<Item = (String, &'a Subvolume)> {
         let all = self.namespace.subvolumes().iter();
         all.filter(|subvolume| subvolume.rule_bucket.is_some() || rule_of(subvolume).is_some())
@@ -335,7 +349,7 @@ impl<'a> BucketView<'a> {
             .filter_map(move |subvolume| Some((self.prefix_of(subvolume.root)?, subvolume)))
     }
 
-    /// Returns `None` unless `dir` is in the bucket.
+    /// Returns the path of `dir` relative to the bucket, or `None` if `dir` is not in the bucket.
     fn prefix_of(&self, mut dir: InodeId) -> Option<String> {
         let mut prefix = String::new();
         for _ in 0..=PREFIX_DEPTH_MAX {
@@ -386,13 +400,15 @@ impl<'a> BucketView<'a> {
                 directories.insert(dir, (prefix, *after_s));
             }
         }
-        // Reported last, so that the caller creates no directories for rules that are refused.
+        // The caller creates missing directories after `NotFound`. This error is therefore reported
+        // last, so that the caller creates no directories for rules that are refused anyway.
         if directories.len() < wanted.len() {
             let message = "the directory of a rule does not exist";
             return Err(RpcError::new(ErrorCode::NotFound, message));
         }
-        // Clearing a subvolume that the state machine keeps would change nothing, and be repeated
-        // without end.
+        // The state machine keeps some subvolumes even without a rule. They must not count as
+        // leftovers: clearing them would change nothing, and `replace` would repeat the step
+        // forever.
         let is_needed = |subvolume: &Subvolume| {
             let all = self.namespace.subvolumes();
             let is_own = subvolume.root == self.ino;
@@ -405,7 +421,8 @@ impl<'a> BucketView<'a> {
             .filter(|(_, subvolume)| !is_needed(subvolume))
             .filter(|(_, subvolume)| !directories.contains_key(&subvolume.root))
             .partition(|(_, subvolume)| rule_of(subvolume).is_some());
-        // An abandoned request may have left a conversion that would block the new ones.
+        // Remove leftover subvolumes first. An abandoned request may have left one whose unfinished
+        // conversion would block the new conversions.
         if let Some((prefix, subvolume)) = leftovers.into_iter().next() {
             let change = RuleChange::Clear(subvolume.id);
             return Ok(ReplacementStep::Apply(prefix, change));
@@ -438,8 +455,9 @@ impl<'a> BucketView<'a> {
         dir: InodeId,
     ) -> Result<ReplacementStep, RpcError> {
         let all = || self.namespace.subvolumes().iter();
-        // Adjacent levels cannot be converted together. One conversion per bucket also bounds its
-        // share.
+        // A subvolume cannot be converted at the same time as the subvolume that directly encloses
+        // it. Allowing one conversion per bucket also bounds the bucket's share of the background
+        // work.
         let converting = all().find(|other| {
             other.is_converting()
                 && (other.root == InodeId::ROOT || self.prefix_of(other.root).is_some())

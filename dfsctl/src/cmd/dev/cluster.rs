@@ -102,7 +102,7 @@ impl DevCluster {
             cluster.update(args, out)?;
         } else {
             cluster.spec = ClusterSpec::new(args, out)?;
-            // The leftovers of a first start that has failed.
+            // Remove the leftovers of a first start that has failed.
             for name in ["data", "credentials"] {
                 let path = cluster.dir.join(name);
                 if stored.is_some() && path.exists() {
@@ -238,8 +238,8 @@ impl DevCluster {
         let path = self.dir.join(SPEC_FILE);
         atomic_file::write_file(&path, format!("{spec}\n").as_bytes())
             .map_err(failed("write", &path))?;
-        // The token precedes the console, so that the URL is known even while the console is
-        // stopped.
+        // Create the login token here instead of leaving that to the console, so that the login URL
+        // is known even while the console is stopped.
         let token_file = self.dir.join(CONSOLE_TOKEN_FILE);
         if self.spec.console && !token_file.exists() {
             let token = hex::encode(rand::random::<[u8; 32]>());
@@ -261,7 +261,7 @@ impl DevCluster {
             ("DFS_MOUNT", self.spec.mount.clone()),
             ("DFS_CONSOLE_URL", self.console_url()?),
         ];
-        // Without a gateway, these belong to the user and are left alone.
+        // Without an S3 gateway, leave the user's own `AWS_*` variables alone.
         if let Some(url) = self.s3_url() {
             let key = self.access_key()?;
             variables.extend([
@@ -289,9 +289,9 @@ impl DevCluster {
         Ok(text)
     }
 
-    /// Returns the ports of those `names` that will be started, reserved against other dfsctl
-    /// processes. Assigns a port to a process that has none, or whose port was taken by another
-    /// program.
+    /// Reserves the ports of the processes in `names` that are not running yet, so that no other
+    /// dfsctl process chooses them. Assigns a new port to a process that has none, or whose port
+    /// was taken by another program.
     ///
     /// # Errors
     /// The port of a metadata node is taken, or no port is free.
@@ -414,7 +414,8 @@ impl DevCluster {
                 words.extend([format!("--listen={address}"), format!("--meta={metas}")]);
             }
         }
-        // For web applications under development. A page still needs a key or a presigned URL.
+        // Allow every origin, for web applications under development. A web page still needs an
+        // access key or a presigned URL.
         words.extend((name == ProcessName::S3).then(|| "--cors-origin=*".to_owned()));
         words
     }

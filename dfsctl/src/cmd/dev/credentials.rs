@@ -1,7 +1,8 @@
 //! The credentials of a local cluster: one file for each process, and one for the administrator.
 //!
 //! Running processes renew their own files. A file that is missing or no longer accepted is issued
-//! again from a metadata node's copy of the authority, so a local cluster needs no tokens.
+//! again from a metadata node's copy of the certificate authority, so a local cluster needs no join
+//! tokens.
 
 use std::fs;
 
@@ -59,13 +60,15 @@ fn is_accepted(credentials: &Credentials, issuer: &CertificateIssuer) -> bool {
     has_authority && !is_revoked && !is_expired
 }
 
-/// Returns the authority of the cluster, or creates it together with the first node's credentials.
+/// Returns the certificate authority of the cluster. For a new cluster, creates the authority
+/// together with the credentials of the first metadata node.
 fn issuer(cluster: &DevCluster) -> Result<CertificateIssuer, CliError> {
     let files = cluster.spec().metas().filter_map(|name| {
         let path = cluster.credentials_file(&name.to_string());
         Some((fs::metadata(&path).ok()?.modified().ok()?, path))
     });
-    // A node that was stopped during a rotation has an outdated copy.
+    // Use the newest file, because a node that was stopped during a rotation of the authority has
+    // an outdated copy.
     if let Some((_, newest)) = files.max() {
         let node = Credentials::load_for(Role::Meta, &newest).map_err(CliError::local)?;
         return CertificateIssuer::from_bundle(node.trust_bundle()).map_err(CliError::local);

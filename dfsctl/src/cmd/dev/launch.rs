@@ -41,7 +41,7 @@ pub(super) fn start(
     names: &[ProcessName],
     timeout: Duration,
 ) -> Result<(), CliError> {
-    // Options that cannot work are not saved.
+    // Look for the programs first, so that the specification is not saved if one is missing.
     names.iter().try_for_each(|name| program(*name).map(drop))?;
     let _reserved = cluster.reserve_ports(names, context.out)?;
     cluster.save()?;
@@ -77,8 +77,9 @@ struct Launcher<'a> {
 
 impl Launcher<'_> {
     fn start_group(&mut self, group: &[ProcessName]) -> Result<(), CliError> {
-        // Record this before the nodes can store anything. They keep running if this process is
-        // killed, and their data must then be preserved.
+        // Record that the cluster may hold data before the storage nodes can store any. The nodes
+        // keep running if dfsctl is killed, and the next `dev up` would otherwise take their data
+        // for the leftovers of a failed start and delete it.
         if matches!(group, [ProcessName::Storage(_), ..]) {
             self.cluster.mark_served()?;
         }
@@ -157,8 +158,8 @@ impl Launcher<'_> {
     fn wait_until_ready(&mut self, name: ProcessName) -> Result<(), CliError> {
         loop {
             let obstacle = self.obstacle(name)?;
-            // A process that is about to exit, for example because its node was removed, may
-            // respond first.
+            // Check for exited processes even if the probe has succeeded. A process can respond
+            // just before it exits, for example because its node was removed from the cluster.
             let exited = self
                 .started
                 .iter_mut()
@@ -209,7 +210,7 @@ impl Launcher<'_> {
                 let point = Path::new(&address);
                 mounts::is_mounted(point)? && mounts::responds(point)
             }
-            // It serves no requests.
+            // The worker serves no requests, so there is nothing to probe.
             ProcessName::Worker => true,
             ProcessName::Console | ProcessName::S3 => address
                 .parse()

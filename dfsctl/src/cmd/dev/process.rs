@@ -78,7 +78,8 @@ impl RunningProcess {
             process,
             pidfd: pidfd_open(pid, PidfdFlags::empty()).ok(),
         };
-        // If the process still exists, the command line and the pidfd were its own.
+        // The pid could have been reused since `process` was opened. If the original process still
+        // exists, it was not, so the command line and the pidfd belong to that process.
         (!found.has_exited()).then_some(found)
     }
 
@@ -110,7 +111,8 @@ impl RunningProcess {
         }
     }
 
-    /// A zombie counts as ended once its other threads are gone, which keep its files open.
+    /// Whether the process has exited. A zombie counts only once its other threads are gone,
+    /// because those threads keep its files open.
     fn has_exited(&self) -> bool {
         let stat = self.process.stat().ok();
         stat.is_none_or(|stat| matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1)

@@ -161,7 +161,7 @@ fn parse_meta_nodes(text: &str) -> Result<u32, &'static str> {
 /// The content of `cluster.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClusterSpec {
-    /// Whether the cluster may hold data. A cluster that never served is created again.
+    /// Whether the cluster may hold data. If not, `dev up` creates the cluster from scratch.
     pub(super) served: bool,
     pub(super) meta_nodes: u32,
     pub(super) storage_nodes: u32,
@@ -176,7 +176,8 @@ pub(super) struct ClusterSpec {
     pub(super) ports: BTreeMap<String, u16>,
     pub(super) meta_options: ServerOptions,
     pub(super) storage_options: ServerOptions,
-    /// Assigned to the storage nodes in turn. If there are none, each node detects its class.
+    /// Storage classes, which are assigned to the storage nodes in turn. If there are none, each
+    /// node detects its class.
     #[serde(default)]
     classes: Vec<String>,
     pub(super) mount_options: Vec<String>,

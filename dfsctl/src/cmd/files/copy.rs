@@ -102,8 +102,9 @@ pub struct DownloadArgs {
 #[derive(Clone, Debug)]
 pub struct CopySource {
     path: OsString,
-    /// Taken from the argument as it was typed, because the translation of a path below a mount
-    /// replaces `.` with the name of the directory.
+    /// The last component of the argument as it was typed; `None` for `/`, `.` and `..`. It cannot
+    /// be derived from `path` later, because the translation of a path below a mount replaces `.`
+    /// with the name of the directory.
     name: Option<OsString>,
 }
 
@@ -274,7 +275,8 @@ fn is_resumable(error: &CliError, local: &Path, remote: &[u8], manifests: &Path)
 
 fn with_resume_hint(error: CliError) -> CliError {
     let resume = "add `--resume` to continue this upload";
-    // The hint for an expired session, to run the command again, would upload everything again.
+    // Drop the usual hint for an expired session. It says to run the command again, which without
+    // `--resume` would upload everything again.
     let hint = match &error.hint {
         Some(hint) if error.code != "session_expired" => format!("{hint}; {resume}"),
         _ => resume.to_owned(),
@@ -334,8 +336,9 @@ pub(crate) fn download(context: &Context, args: &DownloadArgs) -> Result<(), Cli
         .print_change(&file, &[file.result_line("downloaded")])
 }
 
-/// The default directory for manifests. As they must survive a reboot, this is the state directory
-/// of the XDG base directory specification.
+/// Returns the directory for manifests, the files in which an upload records its progress for
+/// `--resume`. They must survive a reboot, so the default is below the state directory of the XDG
+/// base directory specification.
 fn manifest_dir(context: &Context) -> Result<PathBuf, CliError> {
     if let Some(dir) = &context.global.manifest_dir {
         return Ok(dir.clone());

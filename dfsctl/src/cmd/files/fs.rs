@@ -88,8 +88,8 @@ pub(crate) fn mkdir(context: &Context, args: &MkdirArgs) -> Result<(), CliError>
     })
 }
 
-/// If an operation on an entry of `parent` has failed because of `parent`, returns that as the
-/// error.
+/// Returns an error that names `parent` if `result`, the outcome of an operation on one of its
+/// entries, has failed because `parent` cannot be found.
 pub(super) async fn check_parent<T>(
     dfs: &Connection,
     parent: &[u8],

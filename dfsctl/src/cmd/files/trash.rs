@@ -147,9 +147,10 @@ impl TrashReasonArg {
 
 /// Selects trash entries by reason and by time.
 ///
-/// The leader applies the limits that are durations, because only the leader knows the clock jumps
-/// that do not count towards an age. Reasons and UTC times are compared here, with the values that
-/// `trash list` prints, so a leader of an earlier release cannot widen the selection.
+/// `--since` and `--until` are either durations or UTC times. The leader applies durations, because
+/// the age of an entry excludes jumps of the clock, which only the leader knows. Reasons and UTC
+/// times are compared here, with the values that `trash list` prints. A leader of an earlier
+/// release, which would ignore such a filter, therefore cannot widen the selection.
 #[derive(PartialEq, Eq)]
 pub(crate) struct TrashSelection {
     /// Empty for all reasons.
@@ -568,7 +569,8 @@ async fn enclosing_tree(dfs: &Connection, path: &[u8]) -> Result<Option<TrashEnt
 }
 
 /// Whether `sorted_entries` has entries below the path of `entry`. If so, the path was a file at
-/// one time and a directory at another, or it is a removed tree. The entry is then restored first.
+/// one time and a directory at another, or it is a removed tree. `entry` is then restored before
+/// the entries below it.
 fn has_descendants(entry: &TrashEntryView, sorted_entries: &[TrashEntryView]) -> bool {
     let below = [entry.path.as_bytes(), b"/"].concat();
     let next = sorted_entries.partition_point(|other| other.path.as_bytes() < &below[..]);
@@ -577,8 +579,9 @@ fn has_descendants(entry: &TrashEntryView, sorted_entries: &[TrashEntryView]) ->
         .is_some_and(|other| other.path.as_bytes().starts_with(&below))
 }
 
-/// Returns the entries whose paths are free, and adds the others to `result` as skipped. This keeps
-/// the preview exact. It is the leader that refuses to overwrite a file which appears later.
+/// Returns the entries whose paths are free, and adds the other entries to `result` as skipped.
+/// This check only keeps the preview exact. If a file appears at a path afterwards, the leader
+/// refuses to overwrite it.
 async fn skip_existing(
     dfs: &Connection,
     entries: Vec<TrashEntryView>,

@@ -1,7 +1,8 @@
 //! `warmup`: loads files into the disk cache of their mount.
 //!
 //! The files are listed through the mount, and their inode numbers are sent to its control socket.
-//! Reading them instead would miss whatever the page cache holds.
+//! Reading the files instead would not be enough: data in the kernel's page cache would be served
+//! from there, and would never reach the disk cache.
 //!
 //! JSON: `{files, bytes, fetched_bytes, skipped_files}`.
 
@@ -82,7 +83,8 @@ fn warm_up(context: &Context, args: &WarmupArgs) -> Result<WarmupSummary, CliErr
         let warmup = MountWarmup::start(args.run_dir.as_deref(), mount, bar.clone());
         mounts.push((context.block_on(warmup)?, paths));
     }
-    // The tree is listed twice, so that memory does not grow with the number of files.
+    // List the tree once for the total of the progress bar, and again below to send the files.
+    // Keeping the first listing would need memory for every file.
     if !bar.is_hidden() {
         for path in &args.paths {
             walk(path, &mut |_, metadata| {

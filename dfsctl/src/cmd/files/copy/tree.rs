@@ -164,8 +164,8 @@ impl TreeReporter {
 
     /// Prints the summary. Fails if any entry has failed.
     ///
-    /// `command` continues the copy. The user's own command may not: the destination exists now, so
-    /// `SRC DST` would start a second copy inside it.
+    /// `command` is a command line that resumes the copy. Repeating the user's own command line may
+    /// not resume it: the destination exists now, so `SRC DST` would start a second copy inside it.
     fn finish(
         &self,
         remote: &[u8],

@@ -102,7 +102,7 @@ pub(crate) fn run(context: &Context, args: &BenchArgs) -> Result<(), CliError> {
     let mut remaining_trash = None;
     if matches!(file_system, FileSystem::Dfs(_)) && outcome.has_created_files {
         spinner.set_message("deleting the files from the trash");
-        // Expected without admin credentials, which the benchmark does not require.
+        // A failure is expected without admin credentials, which the benchmark does not require.
         if let Err(error) = purge_trash(context, &directory) {
             tracing::debug!(%error, "cannot delete the benchmark's files from the trash");
             remaining_trash = Some(directory.as_path());
@@ -164,7 +164,8 @@ async fn run_interruptibly(
         outcome.map_err(|error| CliError::local(format!("cannot run the benchmark: {error}")))
     });
     tokio::select! {
-        // Installs the signal handlers before the directory is created.
+        // Poll `interrupted` first, so that the signal handlers are installed before the directory
+        // is created.
         biased;
         _ = interrupted() => stop.store(true, Ordering::Relaxed),
         outcome = &mut work => return outcome,

@@ -166,7 +166,8 @@ struct CapacityView {
     backup_bytes: u64,
     available_bytes: u64,
     replication: u32,
-    /// The scheme of cold data, which then determines `storable_bytes`.
+    /// The erasure coding scheme of cold data, if there is one. It then determines
+    /// `storable_bytes`.
     erasure: Option<String>,
     storable_bytes: u64,
     inodes: u64,
@@ -176,7 +177,8 @@ struct CapacityView {
 pub(crate) fn df(context: &Context) -> Result<(), CliError> {
     let (space, classes) = context.with_client(async |dfs| {
         let space = dfs.statfs().await?;
-        // Every client may ask for the space, but not every one for the status of the cluster.
+        // Every client may ask for the space, but the storage classes come from the cluster status,
+        // which is requested only for an administrator.
         if dfs.options().credentials.credential().role != Role::Admin {
             return Ok((space, Vec::new()));
         }

@@ -86,7 +86,8 @@ fn parse_tls_name(name: &str) -> Result<String, &'static str> {
     Err("expected a host name or an IP address, without a scheme or a port")
 }
 
-/// Refuses a misspelled variable. Ignoring one could serve plain HTTP where HTTPS was intended.
+/// Refuses a misspelled `DFS_CONSOLE_*` environment variable. Ignoring such a variable could serve
+/// plain HTTP where HTTPS was intended.
 fn check_variable(name: &str, value: &str) -> Result<(), CliError> {
     let Some(suffix) = name.strip_prefix(VARIABLE_PREFIX) else {
         return Ok(());

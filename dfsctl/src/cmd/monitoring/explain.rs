@@ -51,7 +51,8 @@ use crate::{
     table::{Table, detail_lines},
 };
 
-/// A node is reported as slow if a replica stat or a block read takes more milliseconds.
+/// A node is reported as slow if a replica stat or a block read takes longer than this many
+/// milliseconds.
 const SLOW_MS: f64 = 250.0;
 /// Maximum number of trash entries to examine, newest first.
 const TRASH_ENTRIES_MAX: usize = 100;

@@ -101,10 +101,11 @@ async fn run_interactive(dfs: &Connection, args: &TopArgs) -> Result<(), CliErro
         refresh.tick().await;
         Some((ClusterSample::fetch(dfs, REFRESH_TIMEOUT).await, refresh))
     }));
-    // The default action would leave the terminal in raw mode.
+    // Handle SIGQUIT, because its default action would leave the terminal in raw mode.
     let mut quit_signal = signal(SignalKind::quit())
         .map_err(|error| CliError::io("cannot handle SIGQUIT", &error))?;
-    // Advances the age of the data while the cluster is unreachable.
+    // Redraw every second, so that the displayed age of the data advances while the cluster is
+    // unreachable.
     let mut redraw = time::interval(Duration::from_secs(1));
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

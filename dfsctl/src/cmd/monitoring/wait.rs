@@ -56,13 +56,15 @@ pub enum TargetState {
 }
 
 impl TargetState {
-    /// Describes the copies of moved files that this state waits for; `None` if there are none.
+    /// Describes the pending copies that this state waits for; `None` if there are none. The data
+    /// of a file that was moved or cloned under another policy is copied in the background to match
+    /// that policy.
     fn pending_copies(self, status: &ClusterStatus) -> Option<String> {
         let copies = &status.policy_copies;
         match self {
             Self::Healthy => None,
             // A rolling restart waits for this state after each node. A copy that only changes the
-            // class must not hold it up.
+            // storage class must not hold it up.
             Self::Replicated if !copies.may_lack_redundancy() => None,
             Self::Replicated | Self::Encoded | Self::Placed => copies.describe_pending(),
         }
@@ -167,7 +169,8 @@ fn wait_until_encoded(context: &Context, timeout: HumanDuration) -> Result<(), C
     let status = context.with_client(async |dfs| {
         let deadline = Instant::now() + timeout.0;
         let mut status = ErasureStatus::fetch(dfs, 0).await?;
-        // Later writes do not count, or a busy cluster would never get there.
+        // Chunks that are written after this time are not waited for. Otherwise the wait would
+        // never end on a busy cluster.
         let started_ns = status.now_ns;
         let mut next_note = Instant::now();
         while let Some(pending) = &status.pending

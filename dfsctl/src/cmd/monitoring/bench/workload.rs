@@ -202,7 +202,8 @@ impl TestDeadline<'_> {
 /// The files of one thread.
 pub(super) struct ThreadWorkload {
     directory: PathBuf,
-    /// The content number of the large file. The small files have the following numbers.
+    /// The file number that `ContentGenerator` uses for the large file. The small files have the
+    /// following numbers.
     first_file: u64,
     limits: WorkloadLimits,
     large_bytes: u64,
@@ -234,8 +235,9 @@ impl ThreadWorkload {
     }
 
     pub(super) fn remove_directories(&self) -> Result<(), CliError> {
-        // Truncated data does not go to the dfs trash. A failure only delays freeing the space, and
-        // is expected under the write-once policy.
+        // Truncate the large file before removing it, because truncated data does not go to the dfs
+        // trash. A failure only delays freeing the space, and is expected under the write-once
+        // policy.
         let large_file = File::options().write(true).open(self.large_path());
         drop(large_file.and_then(|file| file.set_len(0)));
         match fs::remove_dir_all(&self.directory) {
@@ -288,7 +290,8 @@ impl ThreadWorkload {
                 self.empty_files = stats.latencies.count();
                 Ok(stats)
             }
-            // Under a lease, this needs no request to the metadata server.
+            // While a dfs mount has a cache lease on the directory, an open needs no request to the
+            // metadata leader.
             BenchTest::Open => {
                 let indexes = deadline.limit((0..self.empty_files).cycle());
                 self.time_each("open", indexes, |path| File::open(path))

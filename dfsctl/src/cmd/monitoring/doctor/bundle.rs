@@ -92,8 +92,9 @@ pub(super) fn check_destination(path: &Path) -> Result<(), CliError> {
 #[derive(Clone, Debug)]
 struct LogFile {
     path: PathBuf,
-    /// The user who must own the file. Doctor often runs as root, and any user can start a process
-    /// that looks like a server and whose log has the path of a file that only root may read.
+    /// The user who must own the file. `dfsctl doctor` often runs as root. Without this check, any
+    /// user could start a process that looks like a server, make its log path lead to a file that
+    /// only root may read, and so get that file into the bundle.
     required_owner: Option<u32>,
 }
 
@@ -362,8 +363,8 @@ fn read_log(log: &LogFile) -> io::Result<String> {
             "it does not belong to the user of the process",
         ));
     }
-    // This omits a partial line, which may have lost the name that identifies its value as a
-    // secret.
+    // `read_tail` omits a partial first line. Such a line could contain a secret without the name,
+    // such as `token=`, by which the redaction recognizes it.
     read_tail(file, 0, LOG_TAIL_BYTES)
 }
 

@@ -111,7 +111,8 @@ impl ClusterChecker {
         let error = match credentials::load(&path).await {
             Ok(file) => {
                 let findings = self.check_with_credentials(args, file.credentials()).await;
-                // After the requests, which renew the certificate and measure the leader's clock.
+                // Check the file only after the requests, because they renew the certificate and
+                // measure the leader's clock.
                 self.checks
                     .extend(file.check(file.credentials().cluster_time_ns()));
                 return findings;

@@ -22,13 +22,15 @@ use super::{
 use crate::local::{FUSERMOUNT_PROGRAMS, MOUNT_PROGRAMS, find_program};
 
 const FUSE_DEVICE: &str = "/dev/fuse";
-/// Lowest adequate open file limit of a server, which admits a connection per two descriptors.
+/// Lowest adequate open file limit of a server. A server accepts one authenticated connection for
+/// every two descriptors of its limit.
 const SERVER_OPEN_FILES_MIN: u64 = 4096;
 /// Lowest adequate open file limit of a client. This is the usual default of a shell.
 const CLIENT_OPEN_FILES_MIN: u64 = 1024;
 /// Share of its limit above which a process is about to run out of descriptors.
 const OPEN_FILES_HIGH_PERCENT: u64 = 80;
-/// Twice the default memory budget of a mount, and twice the default cache of a metadata node.
+/// Lowest adequate amount of available memory: twice the default memory budget of a mount, and
+/// twice the default cache of a metadata node.
 const AVAILABLE_MEMORY_MIN_BYTES: u64 = 512 << 20;
 
 /// An optional feature of mounts that depends on the kernel's FUSE driver.

@@ -15,7 +15,8 @@ const INPUT_QUEUE_MAX: usize = 64;
 /// The terminal in raw mode, showing the alternate screen. Dropping it restores the terminal, and
 /// so does a panic.
 pub(super) struct Screen {
-    /// Its destructor reports errors with `eprintln!`, which panics after a hangup.
+    /// Never dropped, because its destructor reports errors with `eprintln!`, which panics after a
+    /// hangup.
     terminal: ManuallyDrop<DefaultTerminal>,
 }
 

@@ -343,7 +343,8 @@ async fn open(out: Output, args: &RepositoryArgs) -> Result<Repository, CliError
     Ok(repository)
 }
 
-/// Creates the repository if there is none, and then also the key file if there is none.
+/// Opens the repository, or creates it if there is none. For a new repository, also creates the key
+/// file if it is missing.
 async fn open_or_create(
     out: Output,
     url: &str,
@@ -387,7 +388,8 @@ fn find_record<'a>(info: &'a SubvolumeView, url: &str) -> Option<&'a MirrorView>
     backups.find(|view| view.destination.as_deref() == Some(url))
 }
 
-/// Checks the directory, and opens the repository, before it changes anything in the cluster.
+/// Checks the directory to back up, and opens the repository. Both happen before anything is
+/// changed in the cluster.
 async fn prepare(
     out: Output,
     dfs: &Connection,
@@ -429,7 +431,8 @@ async fn create(out: Output, dfs: &Connection, args: &CreateArgs) -> Result<(), 
         BackupScope::Incremental
     };
     let prepared = prepare(out, dfs, &args.route, &args.key, scope).await;
-    // The command may run from cron, where only health tells anybody.
+    // Record the failure in the cluster, so that its health checks report it. The command may run
+    // from cron, where nobody reads its output.
     if let Err(error) = &prepared
         && let Ok((info, url)) = find_route(dfs, &args.route).await
         && let Err(cause) =

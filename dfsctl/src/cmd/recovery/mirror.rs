@@ -1,5 +1,9 @@
 //! Mirrors to and from other clusters, and the worker that runs them.
 //!
+//! A mirror is a read-only copy of a subvolume in another cluster. The *source* sends snapshots to
+//! the *target*, and a *promotion* makes the target writable. A process *claims* a mirror before it
+//! runs a transfer, so that only one process runs it at a time.
+//!
 //! JSON: `list` and `status` print an array of [`MirrorView`]s, as do `create`, `pause` and
 //! `resume` for their directory. `token` and `reverse` print `{token}`, `sync` prints
 //! `{names, bytes}`, and `verify` prints `{snapshot, names, bytes, mismatches}`.
@@ -261,7 +265,8 @@ pub(crate) async fn list(dfs: &Connection) -> Result<Vec<MirrorView>, CliError> 
     Ok(subvolumes.iter().flat_map(MirrorView::all_of).collect())
 }
 
-/// Returns the subvolume at the path without its backups. It must be a side of a mirror.
+/// Returns the subvolume at the path, with its backups removed from `mirrors`. Fails unless the
+/// subvolume is the source or the target of a mirror.
 async fn find(dfs: &Connection, args: &PathArgs) -> Result<SubvolumeView, CliError> {
     let path = cluster_path(&args.path)?;
     let (_, mut info) = subvolume::look_up(dfs, &path).await?;
@@ -382,8 +387,8 @@ async fn set_target(
     Ok(())
 }
 
-/// Refuses to make the source of a mirror read-only while its target is, which would leave no
-/// writable copy.
+/// Refuses to turn the source of a mirror into a target while the other side is still a target.
+/// Both directories would then be read-only.
 async fn ensure_other_side_is_not_target(
     dfs: &Connection,
     info: &SubvolumeView,
@@ -409,9 +414,9 @@ async fn ensure_other_side_is_not_target(
     ))
 }
 
-/// Refuses to mirror the target `info` onward to `remote` if no writable directory may be feeding
-/// it. The check of `reverse` does not suffice, because the other site may have been unreachable
-/// then.
+/// Refuses to mirror `info`, which is itself a target, onward to `remote` if the two directories
+/// could end up as each other's targets, with neither writable. The check in `mirror reverse` does
+/// not suffice, because the other site may have been unreachable when that command ran.
 async fn ensure_mirror_is_not_circular(
     dfs: &Connection,
     info: &SubvolumeView,
@@ -676,7 +681,8 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
         let message = format!("{} is the source of a mirror, and is writable", info.path);
         return Err(CliError::usage(message).hint("run the command on the other cluster"));
     };
-    // The promotion would be refused too, but only after the senders have lost their credentials.
+    // Check for safe mode first. The leader would refuse the promotion too, but only after this
+    // command has revoked the credentials of the mirror's source.
     if target.is_safe_mode {
         let message = format!("cannot promote {}: this cluster is in safe mode", info.path);
         return Err(
@@ -730,7 +736,8 @@ async fn promote(out: Output, dfs: &Connection, args: &PromoteArgs) -> Result<()
     Ok(())
 }
 
-/// Names the directories in which expiry waits for a confirmation.
+/// Warns of each directory in which the expiry of old files is suspended until an administrator
+/// confirms it.
 pub(super) async fn warn_of_suspended_expiry(
     out: Output,
     dfs: &Connection,
@@ -746,7 +753,8 @@ pub(super) async fn warn_of_suspended_expiry(
 
 /// Returns once the subvolume is writable.
 pub(super) async fn finish_promotion(dfs: &Connection, id: SubvolumeId) -> Result<(), CliError> {
-    // The leader delays each response while it works.
+    // Repeat the request until the promotion is complete. The loop needs no sleep, because the
+    // leader delays each response while it works.
     while dfs
         .admin()
         .change_mirror(id, "", Change::Promote(Empty {}))

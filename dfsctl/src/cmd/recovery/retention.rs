@@ -19,7 +19,8 @@ pub struct PeriodicArgs {
 }
 
 impl PeriodicArgs {
-    /// Like [`Self::applied_to`], for the retention of `current`, or else the default.
+    /// Like [`Self::applied_to`], with the periodic retention of `current` as the base, or the
+    /// default retention if `current` has none.
     pub(super) fn changing(&self, current: Option<&MirrorView>) -> Option<SnapshotSchedule> {
         let base = match current.and_then(|view| view.periodic) {
             Some([hourly, daily, weekly]) => SnapshotSchedule {

@@ -1,7 +1,9 @@
 //! `dfsctl backup restore`.
 //!
-//! A restore into a cluster is a mirror transfer whose source is the repository, followed by a
-//! promotion. Each step finds out whether it is done, so a repetition resumes.
+//! A restore into a cluster reuses the mechanism of mirrors. The destination becomes a read-only
+//! mirror target, receives the backup from the repository, and is then promoted, which makes it
+//! writable. Each step detects whether it has already been done, so repeating the command resumes
+//! an interrupted restore.
 
 use std::{
     cell::Cell,
@@ -164,8 +166,8 @@ async fn restore_local(
     Ok(stats)
 }
 
-/// The directory remains a subvolume, with the snapshot of the backup. Its next backup to the same
-/// repository is therefore incremental.
+/// Restores a whole backup to `to`. The directory remains a subvolume, with the snapshot of the
+/// backup. Its next backup to the same repository is therefore incremental.
 async fn restore_whole(
     out: Output,
     dfs: &Connection,
@@ -184,7 +186,8 @@ async fn restore_whole(
     Ok(stats)
 }
 
-/// Receives the part in a temporary subvolume beside `to`, and then moves it.
+/// Restores a part of a backup (`--only`) into a temporary subvolume beside `to`, and then moves
+/// that part to `to`.
 ///
 /// Whoever may write to the parent can give the temporary name to another directory at any time.
 /// The directory is therefore checked once, and then addressed only by its inode. Otherwise the
@@ -217,7 +220,8 @@ async fn restore_part(
     if find(dfs, parent, &staging_name).await?.is_none() {
         client.mkdir(parent, &staging_name, 0o700, 0, 0).await?;
     }
-    // Another user must not be able to supply the result.
+    // Refuse a temporary directory that another user has created or can access. That user could
+    // otherwise choose the files that end up at `to`.
     let attr = client.lookup(parent, &staging_name).await?;
     if attr.uid != 0 || attr.mode & 0o077 != 0 {
         let message = format!(
@@ -274,8 +278,9 @@ async fn find(dfs: &Connection, dir: InodeId, name: &[u8]) -> Result<Option<Inod
     }
 }
 
-/// Restores into the directory `root`, which must be empty or have an interrupted restore. Errors
-/// call it `path`. Counts the paths that are not restored exactly in `losses`.
+/// Restores into the directory `root`, which must be empty or have an interrupted restore. `path`
+/// names the directory in error messages. Counts the paths that are not restored exactly in
+/// `losses`.
 async fn receive(
     out: Output,
     dfs: &Connection,

@@ -31,10 +31,11 @@ use crate::{context::Context, help::examples, output::Output, table::Table};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time for which `ca rotate` keeps both authorities.
 ///
-/// The leader records a confirmation per credential, so the first process that renews confirms for
-/// all that share its file. For example, `dfsctl worker` uses the file of this command. Each
-/// running process learns of the new authority within 11 s, and its poll takes up to 3 s
-/// (`dfs_rpc::refresh`).
+/// The leader records once per credential that its new certificate is in use. If several processes
+/// share a credentials file, the first to renew therefore confirms for all of them, although the
+/// others still use the old certificate. For example, `dfsctl worker` uses the same file as this
+/// command. The overlap gives the other processes time to renew: each learns of the new authority
+/// within 11 s, and its poll takes up to 3 s (`dfs_rpc::refresh`).
 const OVERLAP_MIN: Duration = Duration::from_secs(14);
 /// Minimum lifetime of a certificate. Processes poll for renewals every few seconds.
 const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(5);
@@ -177,7 +178,7 @@ struct RotationStatus {
 /// What to do about credentials that have no certificate from the new authority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PendingPolicy {
-    /// Wait this long, and keep the old authority if any remains.
+    /// Wait this long, and keep the old authority if any such credential remains.
     Wait(Duration),
     /// Retire the old authority anyway.
     CutOff,
@@ -270,7 +271,8 @@ async fn finish_rotation(
     }
     let started = Instant::now();
     loop {
-        // Repeated, because the leader learns from the next refresh that a renewal has arrived.
+        // Refresh in every iteration. One refresh fetches this command's new certificate, and only
+        // the next one shows the leader that the certificate has arrived.
         dfs.client()
             .refresh_credentials(dfs.options().deadline)
             .await?;

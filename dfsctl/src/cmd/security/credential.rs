@@ -118,7 +118,7 @@ pub struct GrantArgs {
 
 impl GrantArgs {
     /// # Errors
-    /// Another role than client is restricted.
+    /// A restriction was given for a role other than client.
     pub(crate) fn scope(&self) -> Result<AccessScope, CliError> {
         let identity = match self.uid {
             Some(uid) => IdentityMapping::Fixed {
@@ -202,7 +202,7 @@ pub(crate) struct CredentialInfo {
     has_newest_authority: bool,
     last_seen_ns: Option<i64>,
     last_address: Option<String>,
-    /// Cluster time of the report.
+    /// The time of the report on the cluster's clock, in nanoseconds since the Unix epoch.
     #[serde(skip)]
     now_ns: i64,
 }
@@ -358,7 +358,8 @@ fn load_node_credentials(path: &Path) -> Result<Credentials, CliError> {
     })
 }
 
-/// Uses no client, because that would refresh the node's credential and rewrite its file.
+/// Runs `credential renew`. The request is sent without a `Client`, because a `Client` would
+/// refresh the node's credential and rewrite its file.
 fn renew(context: &Context, args: &RenewArgs) -> Result<(), CliError> {
     let node = load_node_credentials(&args.from)?;
     let client = &context.global.client;
@@ -415,7 +416,7 @@ fn issue(context: &Context, args: &IssueArgs) -> Result<(), CliError> {
 }
 
 /// Checks that writing credentials of `role` to `path` does not destroy those of another role. A
-/// file that cannot be loaded is what the new credentials are meant to repair.
+/// file that cannot be loaded may be replaced, because new credentials are the way to repair it.
 ///
 /// # Errors
 /// The file holds credentials of another role.

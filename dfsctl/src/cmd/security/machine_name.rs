@@ -11,7 +11,8 @@ pub(in crate::cmd) fn default_name(role: Role) -> String {
     sanitize_name(&host_name(), role)
 }
 
-/// Refuses a name from [`default_name`] that every machine without a host name of its own has.
+/// Refuses a name from [`default_name`] if it is `localhost`, which all machines without a
+/// configured host name share.
 pub(in crate::cmd) fn check_default_name(name: &str) -> Result<(), CliError> {
     if name.split('.').next() != Some("localhost") {
         return Ok(());

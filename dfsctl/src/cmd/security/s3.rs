@@ -143,9 +143,11 @@ fn create(context: &Context, args: &CreateKeyArgs) -> Result<(), CliError> {
     context.out.print(&info, &lines)
 }
 
-/// Keeps gateways from removing the directory of a key together with its last object, because the
-/// key could not create it again. They leave a directory alone if it has an attribute that is not
-/// theirs.
+/// Marks the directory to which an access key is confined with an extended attribute.
+///
+/// An S3 gateway removes a directory together with its last object, and the access key could not
+/// create this directory again. A gateway keeps a directory that has an extended attribute which
+/// the gateway has not set itself.
 async fn keep_directory(dfs: &Connection, path: &SubtreePath) -> Result<(), CliError> {
     // Buckets are never removed implicitly.
     if path.as_str().matches('/').count() < 2 {

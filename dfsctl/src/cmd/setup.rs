@@ -8,12 +8,13 @@
 //! ~/.config/dfs/credentials.pem    credentials of any other user
 //! ```
 //!
-//! A further storage node of the machine has `storage-CLASS` in place of `storage`.
+//! A machine can run one storage node for each storage class. The files of each node after the
+//! first have `storage-CLASS` in place of `storage`.
 //!
-//! A server's credentials are written last. It cannot start without them, so an interrupted command
-//! can be repeated. With systemd, the commands check the machine before they write these files, and
-//! then wait until the server serves. If it never becomes a member, they take its configuration
-//! back.
+//! A server's credentials are written last. The server cannot start without them, so an interrupted
+//! command can be repeated. With systemd, the commands check the machine before they write these
+//! files, and then wait until the server is serving. If the server never becomes a member of the
+//! cluster, the commands restore its previous configuration.
 //!
 //! JSON: `init` prints `{name, address, config, credentials, started, authority, tokens: {meta,
 //! storage, client}}`, where `credentials` is the administrator's file. `join` prints `{credential,

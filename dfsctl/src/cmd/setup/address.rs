@@ -58,8 +58,9 @@ impl NodeAddresses {
         Ok(Self { listen, advertise })
     }
 
-    /// Refuses an advertised address that looks as if other machines could use it, but leads to, or
-    /// is served on, only a loopback address. Blocks.
+    /// Refuses an advertised address that other machines could not use although it is not a
+    /// loopback address itself: its name resolves only to loopback addresses, or the node would
+    /// listen only on one. Blocks while it resolves the name.
     pub(super) fn check_not_loopback(&self) -> Result<(), CliError> {
         let Self { listen, advertise } = self;
         if is_loopback(advertise) {
@@ -119,7 +120,8 @@ fn source_ip(target: &str) -> Option<IpAddr> {
     })
 }
 
-/// Returns the address of the host name. An isolated network has no default route.
+/// Returns the address that the host name resolves to. This is the fallback for an isolated
+/// network, which has no default route.
 fn host_name_ip() -> Option<IpAddr> {
     let addresses = (host_name(), 0).to_socket_addrs().ok()?;
     addresses

@@ -65,7 +65,8 @@ pub(super) fn foreign_entries(dir: &Path) -> Result<Vec<PathBuf>, CliError> {
 pub(super) enum DirContent {
     /// There is no identity file.
     Nothing,
-    /// A server has started, but no cluster has accepted it, so it has stored nothing for one.
+    /// A server has started, but no cluster has accepted it, so the directory holds no data of any
+    /// cluster.
     Abandoned,
     /// Possibly data. The cluster is `None` if the identity file does not tell.
     Data(Option<ClusterId>),
@@ -175,8 +176,8 @@ pub(super) fn check_layout(
     Ok(())
 }
 
-/// Refuses directories that work, but are most likely a mistake. Missing directories are expected
-/// below `state_dir`.
+/// Refuses directories that work, but are most likely a mistake. A directory that does not exist
+/// yet is not suspicious if it is below `state_dir`.
 pub(super) fn check_file_systems(dirs: &[PathBuf], state_dir: &Path) -> Result<(), CliError> {
     let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
     let mut devices = Vec::new();

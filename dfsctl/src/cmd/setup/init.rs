@@ -1,8 +1,8 @@
 //! `init`: creates the certificate authority and the files of the first metadata node.
 //!
-//! The node's credentials are staged under another name, and their rename completes the command.
-//! Until then, the staged file identifies the administrator's file as a leftover that a repeated
-//! command may replace.
+//! The node's credentials are first written under a temporary name, and renaming that staged file
+//! completes the command. If the command is interrupted before the rename, the staged file shows a
+//! repeated command that the administrator's credentials file is a leftover, which may be replaced.
 
 use std::path::{Path, PathBuf};
 
@@ -174,8 +174,8 @@ pub(in crate::cmd) fn run(context: &Context, args: &InitArgs) -> Result<(), CliE
     context.out.lines(&lines)
 }
 
-/// Removes the cluster that this command has created. It has no data, because nobody has its
-/// tokens.
+/// Removes the cluster that this command has created. The cluster has no data, because its join
+/// tokens have not been printed, so no other machine can have joined.
 fn discard_cluster(
     service: &Service,
     config: &mut ServerConfig,

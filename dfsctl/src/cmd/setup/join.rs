@@ -48,8 +48,9 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
         let error = CliError::usage("cannot join with the token: it is for a mirror");
         return Err(error.hint("run `dfsctl mirror create PATH --to TOKEN` on the source cluster"));
     }
-    // The token lists the voters at the time of its creation. Other addresses are safe to use,
-    // because the token also names the authority that must have certified them.
+    // The token lists the metadata nodes that were voters when it was created. Addresses from
+    // `--meta` are safe to add, because the token also names the certificate authority that must
+    // have signed the certificate of any node that is contacted.
     for address in &context.global.client.meta {
         if !token.meta_addresses.contains(address) {
             token.meta_addresses.push(address.clone());
@@ -282,8 +283,8 @@ fn write_quorum_note(status: &ClusterStatusResponse) -> Option<String> {
     })
 }
 
-/// Refuses options that differ from the configuration of a node that has data, which is never
-/// changed.
+/// Refuses options that differ from the configuration of a node that has data. The configuration of
+/// such a node is never changed.
 fn check_unchanged(
     machine: &Machine,
     args: &JoinArgs,
@@ -355,10 +356,11 @@ fn trusts_authority(file: &Path, token: &JoinToken) -> Option<bool> {
     Some(authorities.any(|authority| sha256(&authority.certificate) == token.authority))
 }
 
-/// Refuses a token from another cluster than the one that this machine is a part of. Afterwards,
-/// `dfsctl` would show one cluster while the mount or the storage node uses the other.
+/// Refuses a token from another cluster than the one that this machine is a part of. After such a
+/// join, `dfsctl` would show one cluster while the mount or the storage node uses the other.
 ///
-/// One matching file suffices, because a file that is rarely used may have missed a rotation.
+/// One credentials file that trusts the token's certificate authority suffices, because a file that
+/// is rarely used may have missed a rotation of the authority.
 fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliError> {
     let mut foreign = None;
     for file in cluster_credentials_files(machine)? {

@@ -58,7 +58,8 @@ impl ServiceUser {
 pub(super) struct Machine {
     /// The absolute path of `--root`.
     root: Option<PathBuf>,
-    /// `None` if the user does not exist, or this process cannot give files away.
+    /// `None` if the user does not exist, or this process is not root and so cannot change the
+    /// owner of files.
     service_user: Option<ServiceUser>,
     no_start: bool,
 }
@@ -140,7 +141,8 @@ impl Machine {
             .map_err(|error| write_error(dir, &error))
     }
 
-    /// Does not follow a symbolic link, which the service user could have placed there.
+    /// Makes the service user the owner of `path`. Does not follow a symbolic link, which the
+    /// service user could have placed there.
     fn give_to_service(&self, path: &Path) -> io::Result<()> {
         match self.service_user {
             Some(user) => lchown(path, Some(user.uid), Some(user.gid)),

@@ -54,7 +54,8 @@ async fn while_greeting<T>(
 async fn greet(listener: &TcpListener, greeting: &[u8]) -> io::Result<Infallible> {
     loop {
         let (mut stream, _) = listener.accept().await?;
-        // Other peers may connect and leave. The one that matters reports its own failure.
+        // Ignore a failed write, because unrelated peers may connect and leave. If the peer that
+        // runs the check gets no greeting, it reports that itself.
         drop(stream.write_all(greeting).await);
     }
 }
@@ -139,7 +140,8 @@ pub(super) fn check_joining(
     };
     let received_ns = wall_clock_ns();
     let response = match response {
-        // Release 0.3.0 refuses the method in this way. If the token is at fault, `Join` says so.
+        // A leader of release 0.3.0 does not know `CheckJoin`, and refuses it with this code. If
+        // the cause is an invalid token instead, the later `Join` request reports that.
         Err(error) if error.code == ErrorCode::Unauthenticated => return Ok(None),
         response => response.map_err(|error| join_error(token, error))?,
     };

@@ -19,8 +19,9 @@ use super::{
 };
 use crate::{context::Context, local::failed};
 
-/// The units that use the administrator's credentials. They keep these, and the console its login
-/// tokens, in memory.
+/// The systemd units that use the administrator's credentials. Deleting the files does not affect
+/// them while they run, because they keep the credentials in memory, and the console also its login
+/// tokens.
 const ADMIN_UNITS: [&str; 2] = ["dfs-console.service", "dfs-worker.service"];
 
 pub(in crate::cmd) fn run(context: &Context, args: &ResetArgs) -> Result<(), CliError> {

@@ -196,8 +196,9 @@ impl ServerConfig {
         };
         let default_port = match self.role() {
             Role::Meta => ports::META,
-            // The first storage node has the default port, so `--advertise HOST` keeps the chosen
-            // one.
+            // The default port belongs to the machine's first storage node. For a further node,
+            // `--advertise HOST` without a port therefore keeps the port that was chosen for that
+            // node.
             _ if self.instance.suffix().is_some() => self.listen_address().port(),
             _ => ports::STORAGE,
         };
@@ -269,7 +270,8 @@ impl ServerConfig {
     /// Stops a server that an earlier attempt has started, unless it has become a member.
     ///
     /// # Errors
-    /// The server runs although its files are gone, so only its memory may know a cluster.
+    /// The server is running although its data directories are gone or empty. It may then belong to
+    /// a cluster that no file records.
     pub(super) fn stop_earlier_attempt(&self, service: &Service) -> Result<(), CliError> {
         if self.used_data_dir().is_some() {
             return Ok(());

@@ -115,9 +115,10 @@ impl Service {
         disable_unit(&self.unit)
     }
 
-    /// Returns the server's latest complaint since this value was created.
+    /// Returns the most relevant error message that the server has logged since this value was
+    /// created.
     pub(super) fn last_error(&self) -> Option<String> {
-        // Without the flush, only the last moments of the log may be missing.
+        // Ignore a failure to flush the journal. At worst, the last few messages are missing.
         drop(run("journalctl", &["--sync"]));
         let since = format!("--since=@{}", self.since_s);
         let arguments = [
@@ -162,7 +163,8 @@ pub(super) fn disable_unit(unit: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Prefers the message with which the process has exited to a warning, and that to any other line.
+/// Picks the line of `log` that best explains a failure: the message with which the process has
+/// exited, or else the last error or warning, or else the last line.
 fn last_error<'a>(log: &'a str, exit_prefix: &str) -> Option<&'a str> {
     let lines = || log.lines().rev();
     lines()

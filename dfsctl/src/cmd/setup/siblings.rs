@@ -19,9 +19,9 @@ use super::{NodeArgs, instance::ServerInstance, machine::Machine, server_config:
 pub(super) struct SiblingNodes(Vec<ServerConfig>);
 
 impl SiblingNodes {
-    /// Returns the configuration of the storage node that `class` selects, and the other nodes.
-    /// That is the first node, unless the class has a file of its own or the first node has joined
-    /// without it.
+    /// Returns the configuration of the storage node that `class` selects, and the other nodes. The
+    /// selected node is the machine's first storage node, unless `class` has a configuration file
+    /// of its own, or the first node has already joined with a different class setting.
     ///
     /// # Errors
     /// A configuration file cannot be read.
@@ -50,8 +50,8 @@ impl SiblingNodes {
     /// unless `config` or `args` has these.
     ///
     /// # Errors
-    /// The node has no data directory. The default one is on the system disk, which is hardly of
-    /// the class.
+    /// The node has no data directory. The default directory is on the system disk, which is
+    /// unlikely to be of the node's storage class.
     pub(super) fn set_defaults(
         &self,
         config: &mut ServerConfig,

@@ -123,8 +123,9 @@ fn check_voter(status: &ClusterStatusResponse, config: &ServerConfig) -> Result<
 }
 
 /// Checks that every running storage node has sent a heartbeat within `elapsed`, the time for which
-/// the new node has been a voter. The response has told it of that voter. Otherwise the loss of the
-/// first machine right after the join would leave the storage nodes without any address to try.
+/// the new node has been a voter. The response to that heartbeat has given the storage node the
+/// address of the new voter. Otherwise the loss of the first machine right after the join would
+/// leave the storage nodes without any address to try.
 fn check_announced(status: &ClusterStatusResponse, elapsed: Duration) -> Result<(), String> {
     let mut alive = status
         .nodes
@@ -139,7 +140,8 @@ fn check_announced(status: &ClusterStatusResponse, elapsed: Duration) -> Result<
     }
 }
 
-/// A member that has lost its disk is listed as a voter before it votes again. Only it knows.
+/// Asks the metadata node itself whether it has caught up. The leader's status is not enough: a
+/// member that has lost its disk is listed as a voter before it can vote again.
 async fn check_caught_up(node: &LeaderClient) -> Result<(), String> {
     match node
         .send(Instant::now() + RPC_TIMEOUT, &v1::MetaStatusRequest {})
@@ -151,7 +153,8 @@ async fn check_caught_up(node: &LeaderClient) -> Result<(), String> {
     }
 }
 
-/// A heartbeat that is older than `elapsed` may be from a process that has ended since.
+/// Checks that the storage node has sent a heartbeat within `elapsed` and has reported its disks.
+/// An older heartbeat does not count, because it may be from an earlier process that has exited.
 fn check_storage(
     status: &ClusterStatusResponse,
     config: &ServerConfig,

@@ -143,7 +143,8 @@ impl FsckTotals {
             ))
             .hint("start these nodes"));
         }
-        // The replicas of a dead node are not live, so they leave nothing unconfirmed.
+        // Ignore dead nodes. Their replicas do not count as live, so failing to reach them leaves
+        // no chunk unconfirmed.
         let unresponsive = unreachable.filter(|node| node.state != NodeState::Dead);
         let names: Vec<_> = unresponsive.map(|node| node.name.as_str()).collect();
         if faults == 0 && (self.unconfirmed > 0 || !names.is_empty()) {
@@ -246,7 +247,8 @@ async fn walk(
     Ok(totals)
 }
 
-/// The number of chunks to check is known only for the whole cluster.
+/// Returns the progress bar. It has a total only if the whole cluster is checked, because the
+/// number of chunks below a path is unknown.
 async fn chunk_progress_bar(context: &Context, dfs: &Connection, path: &[u8]) -> ProgressBar {
     if context.out.shows_progress()
         && path.is_empty()

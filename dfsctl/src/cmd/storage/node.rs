@@ -218,7 +218,8 @@ pub(crate) fn run(context: &Context, args: &NodeArgs) -> Result<(), CliError> {
     )))
 }
 
-/// Asks if the replicas of the node have nowhere to go, or if no node would be left in service.
+/// Asks for confirmation if the replicas of the node have nowhere to go, or if no node would be
+/// left in service.
 fn confirm_drain(context: &Context, selector: &NodeSelector) -> Result<(), CliError> {
     let request = v1::ChangeNodeRequest {
         dry_run: true,
@@ -250,8 +251,10 @@ fn confirm_drain(context: &Context, selector: &NodeSelector) -> Result<(), CliEr
     context.block_on(context.out.ask(&question, &consequence))
 }
 
-/// Asks if the node has the only usable replica of a chunk, or chunks are missing already. Nobody
-/// knows yet which chunks the disks of a refused node lack, so all that depend on the node count.
+/// Asks for confirmation before the cluster admits a node that it has refused because its disks are
+/// an old image. Asks only if the node has the only usable replica of a chunk, or chunks are
+/// already missing. It is not yet known which chunks are gone from the node's disks, so every chunk
+/// that depends on the node counts as at risk.
 fn confirm_acceptance(context: &Context, selector: &NodeSelector) -> Result<(), CliError> {
     let request = v1::ChangeNodeRequest {
         dry_run: true,
@@ -277,7 +280,7 @@ fn lines(change: &NodeChangeView) -> Vec<String> {
     let name = escape(&change.node.name);
     let impact = &change.impact;
     let mut lines = Vec::new();
-    // Another node may be in maintenance already.
+    // Even maintenance can endanger chunks, because another node may be in maintenance already.
     let endangers = [impact.lost, impact.endangered]
         .into_iter()
         .flatten()

@@ -337,8 +337,9 @@ async fn send_command(
         {
             return Ok((command_id, accepted, remaining));
         }
-        // A new leader does not know the command, so it is resent to the remaining nodes. A new
-        // leader assigns larger ids.
+        // A new leader does not know the command, so it is resent to the remaining nodes. The
+        // resent command gets a larger id, so a node that accepts it passes the comparison with
+        // `command_id` above.
         if remaining
             .iter()
             .all(|node| node.pending_command != pending_command_id)

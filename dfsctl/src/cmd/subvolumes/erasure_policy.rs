@@ -32,7 +32,7 @@ pub(crate) fn seconds(time: HumanDuration) -> Result<u32, CliError> {
 pub(crate) struct ErasureStatus {
     #[serde(skip)]
     pub(crate) settings: ErasureSettings,
-    /// Cluster time on the leader.
+    /// The current time on the cluster's clock, in nanoseconds since the Unix epoch.
     #[serde(skip)]
     pub(crate) now_ns: i64,
     erasure: String,
@@ -45,7 +45,8 @@ pub(crate) struct ErasureStatus {
 }
 
 impl ErasureStatus {
-    /// Only chunks from before the cluster time `written_before_ns` count as pending; 0 is now.
+    /// Fetches the status. Only chunks that were written before `written_before_ns`, a time on the
+    /// cluster's clock, count as pending. 0 stands for the current time.
     pub(crate) async fn fetch(dfs: &Connection, written_before_ns: i64) -> Result<Self, CliError> {
         let request = v1::ErasureStatusRequest { written_before_ns };
         let wire = dfs.admin().send(request).await?;
@@ -84,8 +85,8 @@ pub(crate) struct ErasureRequest {
 }
 
 impl ErasureRequest {
-    /// Returns the request that changes the `given` settings of the cluster, and keeps the
-    /// `current` others.
+    /// Returns the request that changes the `given` settings of the cluster, and keeps the other
+    /// settings as they are in `current`.
     pub(crate) fn for_cluster(
         current: ErasureSettings,
         given: ErasurePolicy,
@@ -102,7 +103,7 @@ impl ErasureRequest {
     }
 
     /// Like [`Self::preview`], for the cluster, whose replication factor becomes `replicas`. Also
-    /// names the place whose data loses the most redundancy.
+    /// returns the name of the subvolume, or "the cluster", whose data loses the most redundancy.
     pub(crate) async fn preview_cluster(
         self,
         dfs: &Connection,
@@ -201,8 +202,9 @@ impl ErasurePreview {
         }
     }
 
-    /// Takes the space from the sizes of the files below `directory`, which is no subvolume and is
-    /// stored as `mode` and `replicas` say.
+    /// Computes the space figures of the preview from the sizes of the files below `directory`.
+    /// This is for a directory that is not a subvolume. `mode` and `replicas` say how its data is
+    /// stored now.
     pub(crate) async fn measure(
         self,
         dfs: &Connection,

@@ -23,7 +23,7 @@ use serde::Serialize;
 use super::erasure_policy::stored_size;
 use crate::output::Output;
 
-/// Follows a change of the storage classes.
+/// The note that is printed after a change of the storage classes.
 pub(super) const WAIT_PLACED_NOTE: &str =
     "run `dfsctl wait placed` to wait until existing data is on its class";
 
@@ -64,7 +64,8 @@ pub(crate) struct LifecyclePreview {
     expire_after_s: Option<u32>,
     #[serde(skip)]
     trash_retention: Duration,
-    /// `None` if it was not counted, and likewise for `expiring`.
+    /// The data that would move to each storage class. This field and `expiring` are `None` if the
+    /// request did not ask the leader to count them.
     moving: Option<Vec<IncomingData>>,
     expiring: Option<ExpiringFiles>,
 }
@@ -74,8 +75,8 @@ pub(crate) struct LifecyclePreview {
 struct IncomingData {
     class: String,
     bytes: u64,
-    /// The raw space that it would take there. Nested subvolumes may have other replicas, so this
-    /// is an estimate.
+    /// The raw space that it would take there. Nested subvolumes may have another replication
+    /// factor, so this is an estimate.
     stored_bytes: u64,
     /// The raw space that is free on the class.
     free_bytes: u64,

@@ -219,7 +219,7 @@ pub struct RemoveArgs {
 }
 
 impl RemoveArgs {
-    /// Returns what is left of `policy`. Without an option that selects settings, nothing is.
+    /// Returns what is left of `policy`. If no option selects a setting, all settings are removed.
     fn remainder(&self, policy: SubvolumePolicy) -> SubvolumePolicy {
         let selection = [
             self.replicas,
@@ -340,7 +340,8 @@ pub(super) async fn confirm_removal(
     info: &SubvolumeView,
 ) -> Result<(), CliError> {
     let edit = PolicyEdit::new(dfs, path, |_| SubvolumePolicy::default()).await?;
-    // A suspension of expiry ends with its subvolume.
+    // If the expiry of files is suspended in the subvolume, removing the subvolume ends the
+    // suspension. So the preview must count the files that would then expire.
     let edit = edit.confirming_expiry(Some(Expiry::Never), &[]);
     let erasure = edit.preview_erasure_change(dfs).await?;
     let lifecycle = edit.check_lifecycle(out, dfs).await?;
@@ -448,7 +449,8 @@ fn describe_retention(retention: Duration) -> String {
 fn expiry_cell(info: &SubvolumeView) -> Option<String> {
     let effective = info.effective_expiry?;
     let after_s = effective.after_s();
-    // A lifecycle rule yields to an exemption or a shorter time of an enclosing subvolume.
+    // The subvolume's own setting may not be the one in effect. An S3 lifecycle rule is overridden
+    // if an enclosing subvolume turns expiry off or has a shorter time.
     let own = info.policy.expiry.filter(|own| own.after_s() == after_s);
     let origin = match (own, effective) {
         (Some(Expiry::Rule(_)), _) => " (S3 rule)",

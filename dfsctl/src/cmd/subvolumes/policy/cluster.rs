@@ -151,7 +151,8 @@ struct ClusterPreview {
 struct ClusterEdit {
     before: ClusterDefaults,
     replication: Option<v1::SetReplicationRequest>,
-    /// The request, and the place whose data loses the most redundancy by it.
+    /// The request, and the name of the subvolume, or "the cluster", whose data loses the most
+    /// redundancy by it.
     erasure: Option<(ErasureRequest, String)>,
     classes: Option<ClassPolicy>,
     trash_retention: Option<Duration>,
@@ -234,8 +235,9 @@ impl ClusterEdit {
                 ..v1::PreviewPolicyRequest::default()
             }
         };
-        // The classes change after the erasure coding, so the present ones must be able to hold the
-        // stripes too. A leader of release 0.2.0 refuses this request, but it has no classes.
+        // `apply` changes erasure coding before the storage classes, so the current classes must be
+        // able to hold the new stripes too. A leader of release 0.2.0 would refuse this request,
+        // but it has no classes and so is never asked.
         if erasure.is_some() && ClusterStatus::fetch(dfs).await?.storage_classes.in_use {
             LifecyclePreview::fetch(out, dfs, class_check(before.classes, false)).await?;
         }
@@ -278,7 +280,8 @@ impl ClusterEdit {
         out.confirm(&self.preview.deletes.join(" and ")).await
     }
 
-    /// The trash retention comes last, because what it deletes cannot be brought back.
+    /// Applies the changes. The trash retention comes last, because what it deletes cannot be
+    /// brought back.
     async fn apply(&mut self, dfs: &Connection) -> Result<(), CliError> {
         if let Some(mut request) = self.replication {
             request.dry_run = false;

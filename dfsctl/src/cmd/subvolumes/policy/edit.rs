@@ -1,8 +1,8 @@
 //! A change of the policy of one directory: its requests, and its effect on existing files.
 //!
 //! A leader of release 0.2.0 refuses `PreviewPolicy` and the fields for storage classes and expiry.
-//! They are therefore sent only if such a setting changes or is in effect, which it cannot be under
-//! that leader.
+//! The request and the fields are therefore sent only if such a setting changes or is in effect. No
+//! such setting is in effect under that leader, so the other settings can still be changed there.
 
 use std::{fmt, time::Duration};
 
@@ -77,12 +77,13 @@ impl PolicyEdit {
         })
     }
 
-    /// Makes the change end a suspension of expiry, if an expiry is `given` and there is one in the
-    /// directory or in one of `subvolumes` below it.
+    /// Makes the change resume the expiry of files, if the user has `given` an expiry setting and
+    /// expiry is suspended in the directory or in one of the `subvolumes` below it. Suspended
+    /// expiry waits for such a confirmation by an administrator.
     ///
-    /// Repeating the time in effect only confirms it. If that time became the directory's own
-    /// setting, the directory would stop following the enclosing one, and a tenant could no longer
-    /// change its lifecycle rule.
+    /// If `given` equals the time that is already in effect, it is only a confirmation and is not
+    /// stored. If that time became the directory's own setting, the directory would stop following
+    /// the enclosing subvolume, and a tenant could no longer change its S3 lifecycle rule.
     pub(super) fn confirming_expiry(
         mut self,
         given: Option<Expiry>,
@@ -142,8 +143,9 @@ impl PolicyEdit {
                 .preview(dfs, before, after)
                 .await;
         }
-        // The leader checks the scheme as if it were the cluster's, and the files give the space.
-        // Turning it off needs no check until the subvolume exists.
+        // The directory is not a subvolume yet. So the leader checks the scheme as if it were for
+        // the whole cluster, and the space is computed from the sizes of the files. Turning erasure
+        // coding off needs no check until the subvolume exists.
         let cluster = ErasureStatus::fetch(dfs, 0).await?.settings;
         let checked = ErasureRequest {
             subvolume: 0,
@@ -159,11 +161,13 @@ impl PolicyEdit {
             .await
     }
 
-    /// Returns the request that counts everything; `None` if no class or expiry setting will apply.
+    /// Returns the request that counts both the data that would move and the files that would
+    /// expire; `None` if no class or expiry setting will apply.
     fn preview_request(&self) -> Option<PreviewPolicyRequest> {
         let expiry = self.after.expiry.or(self.inherited.expiry);
         let count_moves = self.effective_classes().final_class().is_some();
-        // The end of an exemption puts the lifecycle rules of nested subvolumes into effect again.
+        // `Expiry::Never` also overrides the S3 lifecycle rules of nested subvolumes. Removing it
+        // puts those rules into effect again.
         let ends_exemption =
             self.before.expiry == Some(Expiry::Never) && expiry != Some(Expiry::Never);
         // Nested subvolumes resume too, even if expiry is turned off for this one.
@@ -301,8 +305,8 @@ impl fmt::Display for PolicyEdit {
     }
 }
 
-/// Returns the request with the settings that differ, so that it keeps a concurrent change of the
-/// others.
+/// Returns a request with only the settings that differ between `before` and `after`, so that it
+/// does not undo a concurrent change of another setting.
 fn update_request(
     subvolume: u32,
     before: SubvolumePolicy,

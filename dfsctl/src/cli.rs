@@ -403,7 +403,8 @@ impl Command {
     /// Replaces the path arguments below a dfs mount with cluster paths, and returns these mounts.
     ///
     /// # Errors
-    /// A path must not be modified.
+    /// The command would modify a path on a read-only mount, or remove a path that does not name a
+    /// directory entry inside its mount.
     pub(crate) fn translate_paths(&mut self) -> Result<Vec<MountedCluster>, CliError> {
         let translator = PathTranslator::new();
         for (path, change) in self.changed_paths() {
@@ -494,7 +495,8 @@ impl Command {
             Self::Trash(args) => match &mut args.command {
                 TrashCommand::List(args) => args.prefix.iter_mut().collect(),
                 TrashCommand::Restore(args) => {
-                    // A recursive restore takes no id, so a name that looks like one is a path.
+                    // A recursive restore takes no id, so an argument that looks like an id is a
+                    // path.
                     let target = if args.recursive {
                         Some(&mut args.what)
                     } else {

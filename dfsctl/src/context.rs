@@ -28,7 +28,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The configuration files of which a metadata or storage machine has at least one.
 const SERVER_CONFIG_FILES: [&str; 2] = ["/etc/dfs/meta.toml", "/etc/dfs/storage.toml"];
-/// The way to an admin credential that needs no other one.
+/// The hint that explains how to get an admin credential without already having one.
 const BECOME_ADMIN: &str = "to become an administrator, run `dfsctl credential issue --role admin \
                             --out /etc/dfs/admin.pem` as root on a metadata node";
 
@@ -39,7 +39,7 @@ pub(crate) struct Context {
     pub(crate) global: GlobalArgs,
     /// How to print.
     pub(crate) out: Output,
-    /// The mounts that contain path arguments.
+    /// The dfs mounts below which the command's path arguments lie.
     mounts: Vec<MountedCluster>,
     /// The mount from which the metadata addresses were taken.
     address_source: Option<MountedCluster>,
@@ -47,9 +47,9 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Creates the context. `mounts` contain the path arguments of the command. If no metadata
-    /// address was given, takes the addresses of the first one, or else of the mount that contains
-    /// the working directory.
+    /// Creates the context. `mounts` are the dfs mounts below which the command's path arguments
+    /// lie. If no metadata address was given, takes the addresses of the first of these mounts, or
+    /// else of the mount that contains the working directory.
     ///
     /// # Errors
     /// The threads of the runtime cannot be started.
@@ -126,8 +126,8 @@ impl Context {
         self.runtime.block_on(session)
     }
 
-    /// Like [`Context::with_client`], for `work` that only reads the health of the cluster, which
-    /// the credentials of a local server may do too.
+    /// Like [`Context::with_client`], for `work` that only reads the health of the cluster. Such
+    /// work can also run with the credentials of a server on this machine.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -140,13 +140,15 @@ impl Context {
         })
     }
 
-    /// Runs `command`, which needs the RPC `path`. Unless the user has named a credentials file,
-    /// those of this machine's servers stand in for a default file that is missing, insufficient or
-    /// rejected. `command` is repeated after a denial, so it must have no effect before its first
+    /// Runs `command` with credentials that may call the RPC method `path`.
+    ///
+    /// If the user has named a credentials file, only that file is used. Otherwise, if the default
+    /// file is missing, insufficient or rejected, the credentials of this machine's servers are
+    /// tried. `command` is repeated after a denial, so it must have no effect before its first
     /// request.
     ///
     /// # Errors
-    /// That of `command`. If all credentials are denied, the first denial.
+    /// The error of `command`. If all credentials are denied, the first denial.
     pub(crate) fn with_credentials_for<T>(
         &self,
         path: &str,
@@ -179,7 +181,8 @@ impl Context {
                 result => return result,
             }
         }
-        // Without any suitable file, the attempt with the default one yields the explanation.
+        // If no file was suitable, run the command with the default file anyway. The resulting
+        // error tells the user what is wrong with that file.
         denial.map_or_else(|| command(self), Err)
     }
 
@@ -220,14 +223,14 @@ impl Context {
         Ok(options)
     }
 
-    /// Lets the credentials file renew by use: most commands end before the client's background
-    /// refresh does.
+    /// Renews the certificate if it is due, and saves it in the credentials file. The client also
+    /// does this in the background, but most commands exit before that refresh has finished.
     async fn renew_credentials(&self, dfs: &Connection) {
         // A server renews its own credentials.
         if dfs.options().credentials.credential().role.is_node() {
             return;
         }
-        // The command has succeeded, even if there is no leader now.
+        // Ignore a failed refresh: the command itself has already succeeded.
         drop(dfs.client().refresh_credentials(REFRESH_TIMEOUT).await);
         if let Err(error) = dfs.options().credentials.write_back() {
             self.out.warn(format!("{error}; it is not renewed"));
@@ -244,7 +247,8 @@ impl Context {
                 continue;
             }
             let expected = cluster_id(dfs).await?;
-            // The addresses may be another spelling or another subset of the same nodes.
+            // Different addresses may still denote the same cluster, under other host names or as
+            // another subset of its nodes. So compare the cluster ids.
             let mounted = Connection::new(Options {
                 meta: addresses,
                 ..dfs.options().clone()
@@ -272,7 +276,8 @@ impl Context {
     }
 }
 
-/// Opens a session, because a tenant may not request the cluster status.
+/// Returns the id of the cluster. The id is obtained by opening a session, because a client
+/// credential may not be allowed to request the cluster status.
 async fn cluster_id(dfs: &Connection) -> Result<ClusterId, dfs_client::Error> {
     dfs.client().open_session().await?;
     Ok(dfs.client().cluster_id())
@@ -296,7 +301,8 @@ fn explain_denial(error: CliError, options: &Options) -> CliError {
         hint += ", and `dfsctl credential issue --role admin --out FILE` on a metadata node \
                  creates one";
     }
-    // A tenant on a machine of its own has no access to a metadata node.
+    // The advice on becoming an administrator needs root on a metadata node. Omit it for a user
+    // whose credential is restricted (a tenant), unless this machine runs a server.
     let lacks_role = credential.role != Role::Admin
         && error.code == exit::code_name(ErrorCode::PermissionDenied)
         && (credential.scope.is_unrestricted() || runs_server());
@@ -368,7 +374,8 @@ pub(crate) fn host_name() -> String {
 /// # Errors
 /// The filter is malformed.
 pub(crate) fn init_logging(global: &GlobalArgs) -> Result<(), CliError> {
-    // The command itself reports rejected or unwritable credentials.
+    // Keep `dfs_rpc::refresh` quiet, because the command itself reports rejected or unwritable
+    // credentials.
     let filter = logging::parse_filter(&global.log, &["dfs_rpc::refresh"])
         .map_err(|error| CliError::usage(error.to_string()))?;
     logging::init(filter, global.log_format, LogOutput::Stderr);

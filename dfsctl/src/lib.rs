@@ -84,7 +84,9 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 
 fn from_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
     let mut cli = Cli::from_arg_matches(matches)?;
-    // These commands write the file. DFS_CREDENTIALS names the one in use, which they must keep.
+    // `init` and `join` write the file that `--credentials` names. Ignore a value from
+    // DFS_CREDENTIALS, which names the file that the user already works with and must not be
+    // overwritten.
     if matches!(cli.command, Command::Init(_) | Command::Join(_))
         && matches.value_source("credentials") != Some(ValueSource::CommandLine)
     {

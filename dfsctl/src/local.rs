@@ -14,8 +14,8 @@ use dfs_mount_control::protocol as mount_control;
 use dfs_process::mount_table::Mount;
 use rustix::mount::UnmountFlags;
 
-/// The names of the mount program. Cargo cannot build a program with a dot in its name, which
-/// mount(8) requires.
+/// The names of the mount program. mount(8) requires the name `mount.dfs`, but Cargo cannot build a
+/// program with a dot in its name, and so builds `mount-dfs`.
 pub(crate) const MOUNT_PROGRAMS: [&str; 2] = ["mount.dfs", "mount-dfs"];
 /// The names of the helper with which unprivileged users mount and unmount.
 pub(crate) const FUSERMOUNT_PROGRAMS: [&str; 2] = ["fusermount3", "fusermount"];

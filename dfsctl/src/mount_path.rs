@@ -39,9 +39,11 @@ pub(crate) struct MountedCluster {
 }
 
 impl MountedCluster {
-    /// Returns the metadata nodes of the cluster. The mount table has those of the time of
-    /// mounting, which may all be gone. Unless they are the `expected` ones, this therefore asks
-    /// the mount's process.
+    /// Returns the current addresses of the cluster's metadata nodes.
+    ///
+    /// The mount table has the addresses from the time of mounting, and all those nodes may have
+    /// been replaced since. So unless the addresses equal `expected`, this method asks the mount's
+    /// process for the current ones.
     pub(crate) async fn current_addresses(&self, expected: &[String]) -> Vec<String> {
         if self.addresses == expected {
             return self.addresses.clone();
@@ -178,7 +180,7 @@ impl PathTranslator {
     }
 
     /// Resolves leading `..` components against the working directory, which contains no symbolic
-    /// links. Later ones are kept, because the name before them may be a link.
+    /// links. A later `..` is kept, because the name before it may be a symbolic link.
     fn absolute(&self, path: &Path) -> Option<PathBuf> {
         if path.is_absolute() {
             return Some(path.to_owned());

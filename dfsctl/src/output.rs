@@ -15,8 +15,8 @@ use serde::Serialize;
 
 use crate::{secret, table::detail_lines};
 
-/// Writes a line to standard error, without any join token that it repeats. Errors are ignored:
-/// there is no other place to report them, and the work must continue.
+/// Writes a line to standard error, with all join tokens in it masked. Errors are ignored: there is
+/// no other place to report them, and the work must continue.
 pub(crate) fn print_stderr(text: impl Display) {
     let _ = writeln!(io::stderr(), "{}", secret::redact(&text.to_string()));
 }

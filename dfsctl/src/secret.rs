@@ -5,8 +5,11 @@ use std::{convert::Infallible, fmt, fs::File, io, os::unix::fs::FileExt as _, st
 use dfs_rpc::join::TOKEN_PREFIX;
 use procfs::process::Process;
 
-/// Number of characters after the prefix from which a word counts as a token. The secret starts
-/// later than that, and host names that happen to contain the prefix end earlier.
+/// Minimum number of characters after `TOKEN_PREFIX` for a word to be masked as a join token.
+///
+/// The secret part of a token begins after this many characters, so even a truncated token is
+/// masked if it contains any of the secret. A host name that happens to contain the prefix is
+/// shorter, and stays readable.
 const TOKEN_LENGTH_MIN: usize = 48;
 
 /// An argument that may be a join token. Parsing it never fails, because clap would repeat the

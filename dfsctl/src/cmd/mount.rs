@@ -127,7 +127,7 @@ pub(super) fn run(context: &Context, args: &MountArgs) -> Result<(), CliError> {
 
 /// Returns the last dfs mount on `path`, which hides the earlier ones.
 fn find_mount(path: &Path) -> Result<Mount, CliError> {
-    // Not with `canonicalize`, which would access the mount and could hang.
+    // Avoid `canonicalize`, which would access the mount and could hang.
     let path = std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
     let found = dfs_mounts()?.into_iter().rfind(|mount| mount.path == path);
     found.ok_or_else(|| {

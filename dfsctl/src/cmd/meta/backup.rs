@@ -119,8 +119,8 @@ fn stream(
 fn write(context: &Context, hold_s: u32, path: &Path) -> Result<(), CliError> {
     let write_error =
         |error: io::Error| CliError::io(format!("cannot write {}", path.display()), &error);
-    // A backup lists every file name. A leftover temporary file is removed because it may have a
-    // wider mode.
+    // A backup reveals every file name, so only its owner may read it. A leftover temporary file is
+    // removed instead of reused, because it may have a wider mode.
     atomic_file::remove_file(path).map_err(write_error)?;
     let file = File::options()
         .write(true)
@@ -198,7 +198,8 @@ fn print(
     out.print(&view, &detail_lines(&details))
 }
 
-/// Ends the holds of all backups.
+/// Ends the holds of all metadata backups. A hold keeps the chunks that a backup refers to from
+/// being deleted.
 pub(super) fn release(context: &Context, yes: bool) -> Result<(), CliError> {
     let released = context.with_client(async |dfs| {
         let release = async |dry_run| {
@@ -243,7 +244,7 @@ pub(super) fn restore(out: Output, options: &[OsString]) -> Result<(), CliError>
     ))
 }
 
-/// Confirms that the orphan replicas of unknown origin are not needed.
+/// Lets the cluster delete its orphan replicas of unknown origin, which no file refers to.
 pub(super) fn delete_orphans(context: &Context, dry_run: bool, yes: bool) -> Result<(), CliError> {
     let replicas = context.with_client(async |dfs| {
         let delete = async |dry_run| {

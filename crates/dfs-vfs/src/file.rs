@@ -6,7 +6,7 @@
 //! and `deferred` has the errors that no handle is left to report. `uncommitted_names` lists the
 //! new files that the cluster does not know yet, and `locks` has the file locks.
 //!
-//! F1 to F8 are the rules in `docs/semantics.md`.
+//! The codes F1 to F8 in comments refer to the rules in `docs/semantics.md`.
 
 pub(crate) mod deferred;
 pub(crate) mod descriptor;

@@ -1,8 +1,10 @@
-//! Tracks the changes that are not durable although their system calls have returned: those in the
-//! client's write-behind log (F8), and commits that continue in the background after a timeout.
+//! Tracks the changes that are not durable although their system calls have returned. There are two
+//! kinds: changes in the client's write-behind log, a queue that is sent to the leader in batches
+//! (rule F8 in `docs/semantics.md`), and commits that continue in the background after a timeout.
 //!
-//! No system call is waiting for such a change, so its failure is kept for the next fsync(2). A
-//! checkpoint record lets the next server report a loss of the log after a crash.
+//! No system call is waiting for such a change, so its failure is kept for the next fsync(2). The
+//! log is only in memory. A checkpoint record says whether it holds changes, so that after a crash
+//! the process that takes over the mount can report their loss.
 
 use dfs_client::LogObserver;
 use parking_lot::Mutex;
@@ -11,9 +13,10 @@ use crate::{CheckpointEntry, CheckpointLog, Error, takeover::CheckpointRecord};
 
 pub(crate) struct DeferredChanges {
     checkpoint_log: CheckpointLog,
-    /// Tells the next server whether it has a loss of logged changes to report.
+    /// Tells the process that takes over the mount whether it must report that changes in the
+    /// write-behind log were lost.
     checkpoint: Mutex<CheckpointEntry>,
-    /// The first failure of a stalled commit that has not been reported.
+    /// The first unreported failure of a commit or write-back for which no system call was waiting.
     error: Mutex<Option<Error>>,
 }
 

@@ -14,8 +14,8 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    /// The access of a handle. One that creates or truncates its file is a writer even with
-    /// `O_RDONLY`, because closing it must commit that change.
+    /// Returns the access mode of a handle. A handle that creates or truncates its file is a writer
+    /// even with `O_RDONLY`, because closing it must commit that change.
     pub(crate) fn of(mode: OpenMode, origin: Origin) -> Self {
         if mode.writes() && mode.appends() {
             Self::Append
@@ -48,11 +48,11 @@ pub(crate) enum Syscall {
 
 /// The access mode and the sticky error of one handle.
 ///
-/// A handle that writes at offsets fails until it is released, because continuing would commit a
-/// file with a gap. An appending handle reports the error once to each of write, fsync and close,
-/// so that a program can keep writing its log file after an outage. A reader reports the error
-/// once, to fsync. After the loss of a lock on the file, every handle is *fenced*: all calls fail
-/// until it is released.
+/// After a loss of data, a handle that writes at offsets fails until it is released. If it could
+/// continue, the file would be committed with a gap where the lost data was. An appending handle
+/// reports the error once to each of write, fsync and close, so that a program can keep writing its
+/// log file after an outage. A reader reports the error once, to fsync. After the loss of a lock on
+/// the file, every handle is *fenced*: all calls fail until it is released.
 #[derive(Debug)]
 pub(crate) struct Descriptor {
     access: Access,
@@ -66,7 +66,8 @@ impl Descriptor {
         Self::inherited(access, 0)
     }
 
-    /// Restores a handle of the previous server. Its error is not checkpointed, and becomes EIO.
+    /// Restores a handle from the process that served the mount before a takeover. The checkpoint
+    /// says which calls must report an error, but not which error, so they report EIO.
     pub(crate) fn inherited(access: Access, unreported: u8) -> Self {
         Self {
             access,

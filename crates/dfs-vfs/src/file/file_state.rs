@@ -2,6 +2,10 @@
 //!
 //! [`FileState::next`] is pure. `OpenInode` feeds it events, checkpoints the new state and executes
 //! the action. `docs/architecture.md` has the diagram.
+//!
+//! A *commit* makes the changes of a file durable and visible to other mounts. A *writer* is a
+//! handle that may change the file. The codes F3, F7 and F8 refer to the rules in
+//! `docs/semantics.md`.
 
 use crate::types::Visibility;
 
@@ -12,17 +16,21 @@ pub(crate) enum FileState {
     Clean,
     /// Created or truncated by open(2), and invisible to other mounts until it is committed (F3).
     Private,
-    /// Dirty, and committed in the background.
+    /// Dirty, but not private. The changes are also committed periodically in the background.
     Shared,
-    /// Dirty and without a writer. A background commit is about to begin.
+    /// Still dirty after a commit has ended, for example by a timeout, and no writer is left whose
+    /// close would commit again. A background commit is about to begin.
     Queued,
-    /// A commit is in progress, or waits in the log of write-behind (F8). Writes continue.
+    /// A commit is in progress, or is queued in the client's write-behind log (F8). Writes
+    /// continue.
     Committing,
-    /// Private and write-once, and last closed by a killed process (F7).
+    /// Private and write-once (F7), and last closed by a killed process. The content is probably
+    /// incomplete, so the file goes to the trash when its last writer is released.
     Abandoned,
     /// Never committed and without a name. It is committed only if it is linked.
     Unnamed,
-    /// The dirty data has been discarded. Changes that began before the failure are still running.
+    /// The dirty data has been discarded. The file stays in this state until the changes that began
+    /// before the failure have ended.
     Failed,
     /// The file failed before its first commit, so the cluster is not known to have the inode.
     Lost,
@@ -43,7 +51,8 @@ pub(crate) enum FileEvent {
     Release,
     /// fsync(2), or another operation that needs the file to be committed.
     Sync,
-    /// Like `Sync`, on behalf of a caller that must not publish a private file.
+    /// Like `Sync`, but leaves a private file uncommitted, because the caller must not make it
+    /// visible to other mounts.
     SyncShared,
     /// The commit interval has elapsed.
     Tick,
@@ -125,7 +134,8 @@ impl FileState {
             (_, Event::Close | Event::Release) => commit,
             (_, Event::Kill | Event::Sync | Event::SyncShared) | (Shared, Event::Tick) => commit,
 
-            // Commits can overlap, so the file may be shared already when the last one ends.
+            // Commits can overlap. An earlier commit may therefore already have moved the file to
+            // `Shared` when the last commit ends.
             (Committing | Shared, Event::CommitEnded(remaining)) => match remaining {
                 Remaining::Nothing => (Clean, FileAction::None),
                 Remaining::Open => (Shared, FileAction::None),
@@ -140,7 +150,8 @@ impl FileState {
         self != Self::Clean
     }
 
-    /// Whether attribute changes wait for the commit that is due anyway.
+    /// Whether a change of attributes, such as chmod(2), is left to the file's next commit instead
+    /// of causing a commit of its own.
     pub(crate) fn defers_attrs(self) -> bool {
         matches!(
             self,

@@ -30,9 +30,9 @@ const RANGE_END: u64 = i64::MAX as u64;
 /// Whether a lock request blocks on a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockWait {
-    /// It waits.
+    /// The request waits until the lock is free.
     Block,
-    /// It fails with EAGAIN.
+    /// The request fails with EAGAIN.
     Fail,
 }
 
@@ -141,7 +141,8 @@ impl LockTable {
         }
     }
 
-    /// Restores an owner from the previous server's checkpoint.
+    /// Restores an owner from the checkpoint of the process that served the mount before a
+    /// takeover.
     pub(crate) fn inherit(&self, handle: u64, owner: LockOwnerKey, entry: CheckpointEntry) {
         self.owners.lock().inherit(handle, owner, entry);
     }
@@ -185,7 +186,8 @@ impl LockTable {
         wait: LockWait,
         cancelled: &AtomicBool,
     ) -> Result<LockGrant, Error> {
-        // Record the owner first, so that the lock is always released.
+        // Record the owner before sending the request. The lock is then released on close even if
+        // the leader grants it and the response is lost.
         let owner = (ino, request.class, request.owner);
         self.owners
             .lock()
@@ -234,8 +236,8 @@ impl LockTable {
             .by_handle
             .remove(&handle)
             .unwrap_or_default();
-        // Keep each checkpoint entry until its lock is released, so that the next server releases
-        // it after a crash.
+        // Keep each checkpoint entry until its lock is released, so that after a crash the process
+        // that takes over the mount releases the lock.
         for (owner, _entry) in owners {
             // The check and the unlock must be one step. The kernel sends RELEASE in the
             // background, and derives the owner id of a flock(2) lock from the address of the open

@@ -19,14 +19,17 @@ pub(crate) struct FileHandle {
     origin: Origin,
     /// Whether execve(2) opened the file. The handle then stays open while the program runs.
     executes: bool,
-    /// The thread that opened the file, to detect scans.
+    /// The thread that opened the file, by which the prefetcher recognizes a thread that reads one
+    /// file after another.
     opener: u32,
     /// Holds the read-ahead state. Created by the first read.
     reader: OnceLock<FileReader>,
-    /// The inode's page epoch (see `open_inode`) at the time the handle was opened. Any request
-    /// with this handle proves that the kernel has dropped the pages of earlier epochs.
+    /// The inode's page epoch when the handle was opened. The page epoch is a counter that grows
+    /// whenever the kernel's cached pages of the file become stale. Any request with this handle
+    /// proves that the kernel has dropped the pages of earlier epochs.
     page_epoch: u64,
-    /// For a writer, keeps space set aside for the file's writes, so that they can continue through
+    /// For a writer, keeps a space grant: cluster space and quota that the leader has promised to
+    /// this mount in advance. Writes within the grant need no request, so they can continue through
     /// an outage.
     _grant_keeper: Option<GrantKeeper>,
 }
@@ -52,7 +55,7 @@ impl FileHandle {
         }
     }
 
-    /// Restores a handle that was opened under the previous server.
+    /// Restores a handle from the process that served the mount before a takeover.
     pub(crate) fn inherited(inode: Arc<OpenInode>, access: Access) -> Self {
         Self {
             inode,
@@ -62,7 +65,8 @@ impl FileHandle {
             opener: 0,
             reader: OnceLock::new(),
             page_epoch: 0,
-            // The subvolume is unknown until the file is used.
+            // Space is granted for a subvolume, and the subvolume of an inherited file is unknown
+            // until the file is used.
             _grant_keeper: None,
         }
     }

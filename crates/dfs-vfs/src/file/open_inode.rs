@@ -9,6 +9,12 @@
 //! The *page epoch* of a file is a counter that grows whenever the pages in the kernel's cache
 //! become stale. Comparing epochs shows whether an invalidation is still needed.
 //!
+//! A *lease* from the metadata leader lets this mount cache a file's attributes. Before another
+//! mount changes the file, the leader sends a *recall*. A *private* file was created or truncated
+//! by open(2), which other mounts do not see until its first commit. Any other dirty file is
+//! *shared*, and is also committed periodically. When a file loses dirty data, its handles get a
+//! *sticky error*, which later calls on them report.
+//!
 //! [`OpenInode`] drives the state machine of `file_state` and keeps the kernel's page cache
 //! coherent with its [`ClusterFile`]. Invariants:
 //!
@@ -75,7 +81,8 @@ const RECALL_DELAY: Duration = Duration::from_millis(2);
 /// Number of refreshes after a recall. After that, the periodic refresh takes over.
 const RECALL_ATTEMPTS: u32 = 8;
 /// How long getattr and open(2) wait for the kernel to drop stale pages and to accept a larger
-/// size. That waits for reads in progress, and one may be stuck on an unresponsive storage node.
+/// size. Dropping pages waits for the reads in progress, and such a read may be stuck on an
+/// unresponsive storage node.
 const KERNEL_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of commits in one call of [`OpenInode::settle_appends`]. Without a limit, a
 /// writer that keeps appending could block a reader forever.
@@ -92,7 +99,8 @@ pub(crate) enum StalledCommit {
     Keep,
 }
 
-/// The open inodes of one mount, with the names of the uncommitted ones.
+/// The open inodes of one mount, and the names of the new files among them that are not committed
+/// yet.
 pub(crate) struct OpenInodes {
     mount: Arc<MountContext>,
     /// An [`OpenInode`] takes this lock to remove its entry when it is dropped. Dropping one while
@@ -147,8 +155,8 @@ impl OpenInodes {
             inner.valid_epoch = file.content_epoch();
             if file.is_created() {
                 inner.kernel_size = self.pages.size_bounds(ino);
-                // A concurrent lookup may have missed this open inode, and may give the kernel this
-                // size without recording it here.
+                // A concurrent lookup may have run before this open inode was registered. Its reply
+                // may then give the kernel this size without recording it in `kernel_size`.
                 inner.kernel_size.include(file.size());
             }
             // The reply to open(2) makes the kernel drop stale pages.
@@ -159,8 +167,8 @@ impl OpenInodes {
         })
     }
 
-    /// Returns the open inode for a handle of the previous server. It needs no RPC until it is
-    /// used.
+    /// Returns the open inode for a handle of the previous server. No RPC is sent until the inode
+    /// is used.
     pub(crate) fn inherit(self: &Arc<Self>, ino: InodeId, state: FileState) -> Arc<OpenInode> {
         self.get_or_insert(ino, || {
             let inode = OpenInode::new(self, ino, None, state);
@@ -258,7 +266,7 @@ impl OpenInodes {
     }
 
     /// Returns the client's file for `ino` if it has never been committed. The extended attributes
-    /// of such a file exist only there.
+    /// of such a file exist only in the client.
     pub(crate) async fn new_file(&self, ino: InodeId) -> Result<Option<ClusterFile>, Error> {
         match self.get(ino).filter(|inode| inode.is_new()) {
             Some(inode) => Ok(Some(inode.file().await?.clone())),
@@ -317,8 +325,8 @@ impl OpenInodes {
 
     /// Updates the size in `attr` for the reply to a setattr or link request. The kernel adopts the
     /// size in such a reply even if the inode was invalidated since the request, so
-    /// [`OpenInode::prepare_reply`] cannot keep a larger size from it. The kernel must drop its
-    /// stale pages first.
+    /// [`OpenInode::prepare_reply`] cannot stop the kernel from adopting a larger size. The kernel
+    /// must drop its stale pages first.
     pub(crate) async fn prepare_unconditional_reply(&self, attr: &mut Attr) -> Result<(), Error> {
         if let Some(inode) = self.get(attr.ino).filter(|inode| inode.handle_count() > 0) {
             attr.size = inode.attr_for_kernel().await?.size;
@@ -376,7 +384,7 @@ impl OpenInodes {
     }
 }
 
-/// A regular file that is open, logged or being committed.
+/// A regular file that is open, has changes in the write-behind log, or is being committed.
 pub(crate) struct OpenInode {
     ino: InodeId,
     mount: Arc<MountContext>,
@@ -427,7 +435,8 @@ struct InodeState {
     /// the counter has changed when the operation fails, its data is already discarded, and it must
     /// not discard what has been written since.
     failures: u64,
-    /// Position in the client's list of lost locks, up to which this file has been fenced.
+    /// Position in the client's list of lost file locks. The losses before it have already been
+    /// handled by `lock_after_fencing`.
     lock_losses: LockLossCursor,
 
     background_refresh: BackgroundRefresh,
@@ -777,7 +786,7 @@ impl OpenInode {
         }
     }
 
-    /// Moves the dirty data to the trash and gives every handle a sticky error, unless the file has
+    /// Saves the dirty data in the trash and gives every handle a sticky error, unless the file has
     /// failed since `failures` was read.
     fn fail(self: &Arc<Self>, failures: u64, error: &Error) {
         let mut inner = self.inner.lock();
@@ -796,7 +805,8 @@ impl OpenInode {
             descriptor.fail(error);
             entry.set(self.handle_record(*handle, descriptor));
         }
-        // The client still has the data if this mount has given up waiting for its commit.
+        // If this mount has merely given up waiting for the commit, the client still has the data
+        // and can save it in the trash.
         if let Some(file) = self.file.get() {
             file.salvage_writes();
         }
@@ -913,9 +923,9 @@ impl OpenInode {
     /// Commits a truncation or fallocate(2) through `handle`, unless the file is private or has no
     /// name.
     ///
-    /// A commit applies its edits to whatever the file contains by then. If a truncation waited for
-    /// the next one, it would erase what other mounts have written and synced after the call had
-    /// returned.
+    /// A commit applies its edits to whatever the file contains by then. Suppose that a truncation
+    /// were left to a later commit. Another mount could write and sync data after truncate(2) had
+    /// returned here, and the late truncation would erase that data.
     pub(crate) async fn commit_layout_change(self: &Arc<Self>, handle: u64) -> Result<(), Error> {
         let file = self.file().await?;
         if file.attr().nlink == 0 {
@@ -930,8 +940,8 @@ impl OpenInode {
         self.commit(event, Some(handle), StalledCommit::Fail).await
     }
 
-    /// Adds `change` to the next commit if the file is dirty, so that the commit cannot undo it.
-    /// Returns whether it did.
+    /// Adds `change` to the next commit if the file is dirty, and returns whether it was added. If
+    /// `change` were sent on its own, the later commit could undo it.
     pub(crate) async fn set_attr_with_commit(
         self: &Arc<Self>,
         change: SetAttr,
@@ -1109,7 +1119,8 @@ impl OpenInode {
             .succeeded
             .fetch_add(1, Ordering::Relaxed);
         if !outcome.intervened {
-            // The kernel has followed the size through its own writes.
+            // No other mount has committed in between, so the kernel already knows the size from
+            // its own writes.
             self.table.pages.replace_attr(&outcome.attr);
         }
         self.expire_partial_page();
@@ -1148,7 +1159,7 @@ impl OpenInode {
     }
 
     /// Whether this inode has every commit of other mounts, and a recall will announce the next
-    /// one. A file in a snapshot never changes, so it always counts as followed.
+    /// one. A file in a snapshot never changes, so the result is always true for it.
     fn is_followed(&self) -> bool {
         let followed = self.mount.cache().followed_attr(self.ino);
         let file = self.file.get().zip(followed);
@@ -1255,8 +1266,8 @@ impl OpenInode {
     }
 
     /// Merges attributes from the cluster into the file, and returns the attributes that this mount
-    /// shows. If `attr` belongs to newer content, starts a refresh. Until that has finished, a file
-    /// that is in use keeps the attributes of its old content.
+    /// shows. If `attr` belongs to newer content, starts a refresh. Until the refresh has finished,
+    /// a file that is in use keeps the attributes of its old content.
     pub(crate) fn merge_attr(self: &Arc<Self>, attr: Attr) -> Attr {
         let Some(file) = self.file.get() else {
             return attr;
@@ -1292,9 +1303,9 @@ impl OpenInode {
     /// returns the known ones, so that open files stay usable during an outage.
     ///
     /// `reader` is the handle of a read that has reached the end of the file. With
-    /// [`Visibility::Live`], the kernel asks before any read for which it lacks valid attributes.
-    /// Such a read waits for the cluster, because a job must not compute with old data just because
-    /// the leader is slow.
+    /// [`Visibility::Live`], the kernel also sends a getattr request before any read for which it
+    /// lacks valid attributes. Such a read waits for the cluster, because a job must not compute
+    /// with old data just because the leader is slow.
     pub(crate) async fn getattr(self: &Arc<Self>, reader: Option<u64>) -> Result<AttrReply, Error> {
         self.settle_appends().await;
         if reader.is_some() && self.mount.options().visibility == Visibility::Live {
@@ -1490,8 +1501,12 @@ impl OpenInode {
         Ok(reply)
     }
 
-    /// Returns when the kernel can be told that a READ of `range` into its page cache ends at byte
-    /// `end`, without taking the rest for zeros (see `size_correction`).
+    /// Waits until it is safe to answer a READ of `range` into the page cache with a short reply
+    /// that ends at byte `end`.
+    ///
+    /// The kernel fills the rest of the range with zeros, and normally reduces its cached size to
+    /// match. If it ignored the new size, programs would read those zeros as content (see
+    /// `size_correction`).
     ///
     /// # Errors
     /// [`Error::ShortReadRejected`] if the kernel might ignore the size. It must repeat the
@@ -1561,10 +1576,10 @@ impl OpenInode {
         inner.page_epoch_offset += u64::from(std::mem::take(&mut inner.has_partial_page));
     }
 
-    /// Drops the pages from byte `end` on, which a correcting reply pads with zeros. If the kernel
-    /// processes that reply late and ignores its size, the zeros would otherwise stay in the file.
-    /// The invalidation waits for the lock on those pages, so it follows the reply however late
-    /// that is.
+    /// Drops the pages from byte `end` on, which the kernel pads with zeros after a short READ
+    /// reply. If the kernel processes that reply late and ignores its size, the zeros would
+    /// otherwise stay in the file. The invalidation waits for the lock on those pages, so it
+    /// follows the reply however late that is.
     fn invalidate_padding(self: &Arc<Self>, end: u64) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {
@@ -1572,8 +1587,9 @@ impl OpenInode {
         });
     }
 
-    /// Invalidates the attributes in the background once the size correction has ended. This
-    /// replaces the invalidations that were skipped during the correction.
+    /// Invalidates the attributes in the background once the size correction has ended. A size
+    /// correction is the attempt to reduce the kernel's cached size with a short READ reply.
+    /// Invalidations are skipped while it lasts, and this one makes up for them.
     fn finish_size_correction(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {
@@ -1673,7 +1689,8 @@ impl OpenInode {
     async fn invalidate_outdated_attr(&self, file: &ClusterFile) {
         let attr = file.attr();
         let is_current = self.table.pages.replace_attr(&attr).is_some_and(|cached| {
-            // The kernel follows this mount's own writes.
+            // The size of a dirty file may differ from the recorded size, because the kernel
+            // updates its size for this mount's own writes.
             cached.generation == attr.generation && (cached.size == attr.size || file.is_dirty())
         });
         if !is_current {
@@ -1708,7 +1725,8 @@ impl OpenInode {
         let must_extend = attr.size > 0 && self.may_be_smaller_in_kernel();
         let invalidating = self.invalidating.lock().await;
         self.invalidate_pages_under(&invalidating).await;
-        // Another task may have got here first, and with a later size.
+        // Another task may already have extended the kernel's size, for this page epoch or a later
+        // one.
         if self.inner.lock().sized_epoch >= epoch {
             return attr;
         }
@@ -1836,7 +1854,7 @@ impl RunningCommit {
             }
             Err(error) => {
                 // If the request was cancelled, for example because the process was killed while it
-                // waited, the data that the process has written is kept (F2).
+                // waited, the data that the process has written is kept (rule F2).
                 let keeps_data = on_stall == StalledCommit::Keep || cancellation::check().is_err();
                 if !keeps_data || self.file.failure().is_some() {
                     self.inode.fail(self.failures, &error);

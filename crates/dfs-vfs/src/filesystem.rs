@@ -75,9 +75,14 @@ use crate::{
 /// caller must do what the kernel does for a FUSE file system: check permissions, and never change
 /// one name in two concurrent calls.
 ///
-/// F1 to F8 are the rules in `docs/semantics.md`. A *private* file has been created or truncated by
-/// open(2), and other mounts do not see that until its first commit. A *shared* file has
-/// uncommitted changes that are also committed in the background (F3).
+/// The codes F1 to F8 refer to the rules in `docs/semantics.md`. A *private* file has been created
+/// or truncated by open(2), and other mounts do not see that until its first commit. A *shared*
+/// file has uncommitted changes that are also committed in the background (F3).
+///
+/// A *commit* makes the changes of a file durable and visible to other mounts. With the mount
+/// option `write_behind`, changes first wait in the client's *write-behind log* after their system
+/// calls have returned. The *previous server* is the process that served the mount before a crash
+/// or an upgrade.
 ///
 /// # Cancel safety
 /// Dropping the future of an operation that opens, closes or locks a file can leak the handle or
@@ -167,9 +172,9 @@ impl FileSystem {
         self.mount.kernel().connect(kernel);
     }
 
-    /// Starts the metadata cache and the background tasks: recalls, refreshes, background commits
-    /// and write-behind. Call it once, after [`Self::connect`] and [`Self::inherit`]. The tasks end
-    /// when the file system is dropped.
+    /// Starts the metadata cache and the background tasks: the leader's cache invalidations
+    /// (recalls), refreshes, background commits and write-behind. Call it once, after
+    /// [`Self::connect`] and [`Self::inherit`]. The tasks end when the file system is dropped.
     pub fn start(&self) {
         let holder = self
             .client()
@@ -247,9 +252,10 @@ impl FileSystem {
     /// Chooses the node id and adjusts the timeouts for the reply to a request of `thread` that has
     /// found or created `entry` in the node `parent`.
     ///
-    /// If the kernel cannot move the dentry of a directory that another mount has moved, the
-    /// directory gets an alias (see [`InodeNumbering::is_alias`]). The result then has the node id
-    /// of the alias in place of the inode number.
+    /// The kernel allows only one dentry for a directory. When another mount has moved the
+    /// directory, the kernel must therefore move its dentry, which can fail. The directory then
+    /// gets an *alias*, a second node id (see [`InodeNumbering::is_alias`]), and the result has
+    /// that id in place of the inode number.
     pub fn assign_node(&self, parent: u64, entry: EntryReply, thread: u32) -> EntryReply {
         self.mount
             .path_walks()
@@ -277,9 +283,10 @@ impl FileSystem {
         self.mount.path_walks().forget(node);
     }
 
-    /// Invalidates the real nodes of directories that were changed through an alias. The kernel
-    /// updates only the node through which it made the change, so the real node would stay
-    /// outdated. `changed` lists each directory with the name that was removed from it, if any.
+    /// Invalidates the real nodes of directories that were changed through an alias (see
+    /// [`Self::assign_node`]). The kernel updates only the node through which it made the change,
+    /// so the real node would stay outdated. `changed` lists each directory with the name that was
+    /// removed from it, if any.
     pub async fn expire_real_nodes(&self, changed: Vec<(InodeId, Option<Vec<u8>>)>) {
         let dirs: Vec<_> = changed.iter().map(|(dir, _)| *dir).collect();
         let names = changed
@@ -398,7 +405,8 @@ impl FileSystem {
                 .await?;
             reply
         };
-        // Older kernels adopt this reply even if the inode was invalidated since the request.
+        // Older kernels adopt the attributes in this reply even if the inode was invalidated since
+        // the request. They may be outdated, so the kernel must not cache them.
         let ttl = Duration::ZERO;
         Ok(AttrReply { attr, ttl })
     }
@@ -578,8 +586,8 @@ impl FileSystem {
     /// # Errors
     /// The kernel checks no permissions after this call. If another mount has just created the file
     /// and its mode may deny the access, the call fails with ESTALE, so that the kernel looks the
-    /// name up and decides. If that file is not committed yet, other users than its owner get
-    /// EACCES.
+    /// name up and decides. If that file is not committed yet, users other than its owner and root
+    /// get EACCES.
     pub async fn create(
         &self,
         parent: InodeId,
@@ -699,8 +707,9 @@ impl FileSystem {
         self.synchronizer.syncfs().await
     }
 
-    /// Closes a handle and releases its locks. The last writer commits what was written back from
-    /// shared mappings after its descriptors were closed.
+    /// Closes a handle and releases its locks. If the handle is the last writer, also commits the
+    /// data that the kernel has written back from shared mappings since the descriptors were
+    /// closed.
     pub async fn release(&self, handle: u64) {
         self.synchronizer.release(handle).await;
     }
@@ -760,8 +769,9 @@ impl FileSystem {
         self.synchronizer.commit_all().await
     }
 
-    /// Checkpoints the name indexes of all open directories for as long as the returned entries
-    /// live. No operation may be in progress.
+    /// Records the names that each open directory has listed, so that the process that takes over
+    /// the mount can resume the listings. The records exist until the returned entries are dropped.
+    /// No operation may be in progress.
     pub async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
         self.dirs.checkpoint_listings().await
     }

@@ -128,7 +128,8 @@ impl InodeAttributes {
 
     pub(super) async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
         let root = self.mount.options().root;
-        // The cluster does not know a file before its first commit.
+        // The cluster does not know a file before its first commit, so ask about its directory
+        // instead.
         let dir = self.inodes.uncommitted_names().directory_of(ino);
         self.statfs_cache
             .statfs(self.mount.client(), dir.unwrap_or(ino), root)
@@ -191,9 +192,9 @@ impl InodeAttributes {
                     &change,
                 )?;
             }
-            // While the file is being rewritten, other mounts can still open its old content. A
-            // change of permissions must protect that content too, so it is sent now instead of
-            // with the commit.
+            // While the file is being rewritten after `O_TRUNC`, other mounts can still open its
+            // old content. A change of permissions must protect that content too, so it is sent now
+            // instead of with the commit.
             if inode.is_being_rewritten() && (change.mode.is_some() || change.changes_owner()) {
                 let permissions = SetAttr {
                     atime: None,
@@ -201,9 +202,10 @@ impl InodeAttributes {
                     ..change
                 };
                 let attr = self.send_attr_change(ino, permissions).await?.attr;
-                // A value that the file already shows need not be repeated in the commit. A value
-                // differs only if an earlier uncommitted change hides it, and the commit must then
-                // override that change.
+                // Remove from `change` each value that the file now shows, because the commit need
+                // not repeat it. The file shows a different value only if an earlier uncommitted
+                // change overrides the value just sent. The commit would apply that earlier change,
+                // so the new value must be part of the commit too.
                 change.mode.take_if(|mode| *mode == attr.mode);
                 change.uid.take_if(|uid| *uid == attr.uid);
                 change.gid.take_if(|gid| *gid == attr.gid);
@@ -223,7 +225,9 @@ impl InodeAttributes {
         Ok(self.inodes.attr_reply(attr))
     }
 
-    /// Prevents the commits of new files from overwriting the modification time of `dir`.
+    /// Keeps the uncommitted files in `dir` from updating its modification time when they are
+    /// committed. The application is setting that time explicitly, after it has created those
+    /// files.
     async fn keep_directory_mtime(&self, dir: InodeId) -> Result<(), Error> {
         let files = self.inodes.uncommitted_names().files_in(dir);
         for ino in files {

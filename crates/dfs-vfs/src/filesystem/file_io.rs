@@ -56,7 +56,7 @@ impl FileIo {
     ) -> Result<Vec<Bytes>, Error> {
         let open = self.files.resolve(handle)?;
         let outcome = self.read_content(handle, &open, offset, len).await;
-        // Fetching a layout may have revealed a commit of another mount.
+        // Fetching the file's layout may have revealed a commit of another mount.
         open.inode().invalidate_stale_pages();
         outcome
     }
@@ -98,9 +98,10 @@ impl FileIo {
                 outcome = verdict.await.and(outcome);
             }
         }
-        // Invalidate only after `permit_short_read`. If the invalidation came first, this request
-        // would be older than the last invalidation, and would be rejected. The kernel does not
-        // repeat the read of a partly written page, so the program would get the error.
+        // Invalidate only after `permit_short_read`. The kernel ignores the size in the reply to a
+        // request that is older than the last invalidation, so `permit_short_read` would reject
+        // this request if the invalidation came first. The kernel does not repeat the read of a
+        // partly written page, so the program would get the error.
         open.inode().invalidate_stale_pages();
         outcome
     }
@@ -157,7 +158,8 @@ impl FileIo {
         let on_behalf_of = match offset {
             // The kernel writes a mapped page back through any writable handle, and does not say
             // which one has dirtied it. The write is rejected if it could come from a fenced
-            // handle. Otherwise it is accepted as long as any writer has not failed.
+            // handle, which was open when a lock on the file was lost. Otherwise it is accepted as
+            // long as any writer has not failed.
             WriteOffset::Mapped(_) if inode.has_fenced_writer() => {
                 return Err(dfs_client::Error::LockLost { ino: inode.ino() }.into());
             }
@@ -172,7 +174,8 @@ impl FileIo {
             WriteOffset::End { expected } => {
                 let expected_end = expected.saturating_add(data.len() as u64);
                 // The kernel splits a write(2) at the request size limit and after a page that it
-                // has only partly filled.
+                // has only partly filled. A request that ends at either kind of boundary may
+                // therefore be followed by more of the same append.
                 let is_full = data.len() == WRITE_BYTES_MAX as usize;
                 let end = if is_full || expected_end.is_multiple_of(PAGE_BYTES) {
                     AppendEnd::MayContinue
@@ -212,7 +215,8 @@ impl FileIo {
     }
 
     /// Sets the size of the file. truncate(2) has no handle, and no close(2) will follow it, so in
-    /// that case even a private file is committed.
+    /// that case the file is committed even if it is private (created or truncated by open(2), and
+    /// not yet visible to other mounts).
     pub(super) async fn truncate(
         &self,
         inode: &Arc<OpenInode>,

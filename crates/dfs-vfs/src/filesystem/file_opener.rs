@@ -98,8 +98,9 @@ impl FileOpener {
         }
         let handle = self.files.allocate();
         if !mode.modifies() {
-            // Register the reader before the kernel is told the size. A rewrite that was adopted in
-            // between would make the program read new content with the old size.
+            // Register the reader before the kernel is told the size. Otherwise a refresh could
+            // switch to content that another mount has rewritten in between, and the program would
+            // read the new content with the old size.
             inode
                 .fresh_readers()
                 .add(handle, CallingThread::new(caller.pid));
@@ -259,7 +260,8 @@ impl FileOpener {
         Ok((EntryReply::uncached(attr), opened))
     }
 
-    /// Whether a file that is created or truncated with `mode` starts private or shared (F3).
+    /// Decides when other mounts see a file that is created or truncated with `mode`: only after
+    /// its first commit (the file is *private*), or at once (rule F3 in `docs/semantics.md`).
     fn visibility(&self, attr: &Attr, mode: OpenMode) -> Visibility {
         if self.mount.is_write_once(attr) {
             Visibility::Commit
@@ -353,7 +355,8 @@ impl FileOpener {
         Ok(inode)
     }
 
-    /// Rejects a modification of an existing file that is write-once (F7).
+    /// Rejects a modification of an existing file that is write-once (rule F7 in
+    /// `docs/semantics.md`).
     fn check_write_once(&self, attr: &Attr) -> Result<(), Error> {
         if !self.mount.is_write_once(attr) {
             return Ok(());

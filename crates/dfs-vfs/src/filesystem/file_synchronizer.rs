@@ -56,7 +56,8 @@ impl FileSynchronizer {
         }
     }
 
-    /// Applies `event` for a call through `handle`, and reports the handle's sticky error.
+    /// Applies `event` for a call through `handle`, and reports the handle's sticky error, which it
+    /// has if the file has lost dirty data while the handle was open.
     async fn commit_and_report(
         &self,
         handle: u64,
@@ -72,8 +73,10 @@ impl FileSynchronizer {
             inode.commit(event, Some(handle), StalledCommit::Fail).await
         };
         inode.report(handle, call).and(outcome)?;
-        // Also fail if the write-behind log has lost changes. A program such as `mv` removes its
-        // source once close(2) succeeds, although the directory of the copy may have been lost.
+        // Also fail if the write-behind log, the client's queue of changes whose system calls have
+        // already returned, has lost changes. The creation of this file's directory may be among
+        // them. A program such as `mv` would remove its source once close(2) succeeds, and the only
+        // copy would be gone.
         Ok(self.mount.client().check_log()?)
     }
 
@@ -173,7 +176,8 @@ impl FileSynchronizer {
                 open.confirm_pages();
                 self.close_handle(handle, &open).await;
             }
-            // The previous server may have died between closing the handle and unlocking.
+            // The process that served the mount before a takeover may have died between closing the
+            // handle and releasing its locks.
             None => self.locks.release_handle(handle).boxed().await,
         }
     }
@@ -226,8 +230,9 @@ impl FileSynchronizer {
         let open = self.files.resolve(handle)?;
         open.inode().check_failure();
         open.inode().report(handle, Syscall::Lock)?;
-        // A lock survives a crash of this process, but a name reservation does not. Another mount
-        // could then create the name again and lock a different inode.
+        // Commit a new file before locking it. Until its first commit, the file's name is only
+        // reserved at the leader. A lock survives a crash of this process, but that reservation
+        // does not. Another mount could then create the name again and lock a different inode.
         if open.access() != Access::Read && open.inode().is_new() {
             open.inode()
                 .commit(FileEvent::Sync, Some(handle), StalledCommit::Fail)
@@ -298,7 +303,8 @@ impl FileSynchronizer {
     }
 }
 
-/// The event for an unlock through `open`. A reader never publishes a private file.
+/// The event for an unlock through `open`. An unlock by a reader must not commit a private file,
+/// which a writer has created or truncated and other mounts do not see yet.
 fn unlock_event(open: &FileHandle) -> FileEvent {
     match open.access() {
         Access::Read => FileEvent::SyncShared,

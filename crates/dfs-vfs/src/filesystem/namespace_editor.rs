@@ -199,7 +199,8 @@ impl NamespaceEditor {
         Ok(())
     }
 
-    /// Commits the file under `name` if it is private, so that its new name shows its new content.
+    /// Commits the file under `name` if this mount has created or truncated it and other mounts do
+    /// not see that yet. The new name then never shows the old content.
     async fn commit_before_move(&self, dir: InodeId, name: &[u8]) -> Result<(), Error> {
         let mut moved = self.inodes.uncommitted_file(dir, name).await?;
         if moved.is_none() {

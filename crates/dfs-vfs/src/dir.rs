@@ -3,11 +3,11 @@
 //! The cluster resumes a listing after a name, but POSIX requires offsets that seekdir(3) can
 //! return to. Offset 0 is `.`, 1 is `..`, and entry `i` has offset `i + 2`. The name at each offset
 //! is remembered ([`NameIndex`]), so offsets stay exact even while entries are removed (`rm -r`).
-//! The index survives an upgrade but not a crash. After a crash, a partly read listing fails,
-//! because entries could otherwise be skipped.
+//! When a new process takes over the mount, it inherits the index after an upgrade, but not after a
+//! crash. Without the index, a partly read listing fails, because resuming it could skip entries.
 //!
-//! The kernel does not cache listings, because it would do so without a timeout. A repeated listing
-//! is served from the client's metadata cache.
+//! The kernel is not allowed to cache listings, because its readdir cache has no timeout. A
+//! repeated listing is served from the client's metadata cache.
 
 mod name_index;
 
@@ -34,8 +34,9 @@ use crate::{
 /// Entries per page. With attributes a page takes about 300 KB, so two pages plus one prefetched
 /// take less than 1 MiB.
 const PAGE_ENTRIES: u32 = 2048;
-/// Entries in the first page, if it has attributes. The kernel requests those at the start of every
-/// listing, and later only if the application uses them.
+/// Entries in the first page, if it is fetched with attributes. This page is smaller, because the
+/// kernel requests attributes at the start of every listing, even if the application needs only
+/// names. For later entries, the kernel requests attributes only if the application uses them.
 const FIRST_PAGE_ENTRIES: u32 = 512;
 /// The offset after the last entry. It is the same for all listings, so a reader at the end never
 /// depends on the name index. It fits into a 32-bit `off_t`, and no directory has that many
@@ -70,12 +71,14 @@ struct DirStream {
 struct DirCursor {
     parent: Option<InodeId>,
     page: Option<CursorPage>,
-    /// Another page of the same listing.
+    /// A second cached page of the same listing, so that a reader that goes back across a page
+    /// boundary needs no request.
     other: Option<CursorPage>,
     prefetch: Option<PagePrefetch>,
     index: NameIndex,
-    /// Whether the previous server may have returned entries unknown to this cursor. An offset
-    /// beyond the last known name then cannot be resolved by listing further.
+    /// Whether the process that served the mount before a takeover may have returned entries that
+    /// are not in `index`. An offset beyond the last indexed name then cannot be resolved by
+    /// listing further, because the directory may have changed since.
     is_partial: bool,
 }
 
@@ -90,7 +93,8 @@ struct CursorPage {
 struct PagePrefetch {
     after: Vec<u8>,
     with_attrs: bool,
-    /// This mount's uncommitted files before the request.
+    /// The files in the directory that this mount had created and not yet committed when the
+    /// request was sent.
     uncommitted: Vec<DirEntry>,
     task: AbortOnDropHandle<Result<DirPage, dfs_client::Error>>,
 }
@@ -165,7 +169,8 @@ impl OpenDirs {
         self.dirs.remove(handle);
     }
 
-    /// Restores a directory handle of the previous server, with its name index.
+    /// Restores a directory handle from the process that served the mount before a takeover, with
+    /// its name index.
     pub(crate) fn inherit(
         &self,
         handle: u64,
@@ -189,8 +194,8 @@ impl OpenDirs {
         );
     }
 
-    /// Checkpoints the name indexes of all open directories for as long as the returned entries
-    /// live. No operation may be in progress.
+    /// Records the name indexes of all open directories for the process that takes over the mount.
+    /// The records exist until the returned entries are dropped. No operation may be in progress.
     pub(crate) async fn checkpoint_listings(&self) -> Result<Vec<CheckpointEntry>, Error> {
         let mut recorded = Vec::new();
         for stream in self.dirs.all() {
@@ -283,9 +288,9 @@ impl OpenDirs {
                     return Ok(());
                 }
             }
-            // The timeouts of the entries so far were computed from the remaining lease time.
-            // Fetching another page would delay the reply, and the kernel would then cache those
-            // entries beyond the lease.
+            // The timeouts of the entries so far were computed from the remaining time of this
+            // mount's cache lease. Fetching another page would delay the reply, and the kernel
+            // would then cache those entries beyond the lease.
             if with_attrs {
                 return Ok(());
             }
@@ -401,8 +406,9 @@ impl OpenDirs {
         // Treat an empty page as the last, or the listing would never end.
         let is_last = page.end || page.entries.is_empty();
         let upto = if is_last { None } else { last };
-        // `uncommitted` was collected before the request. A file that is committed during the
-        // request could otherwise be missing from both lists.
+        // `uncommitted` was collected before the request was sent. If it were collected afterwards,
+        // a file that is committed during the request could be missing both from the page and from
+        // `uncommitted`.
         uncommitted.retain(|entry| upto.as_ref().is_none_or(|upto| entry.name <= *upto));
         let entries = merge_entries(page.entries, uncommitted);
         cursor.index.replace_from(first, &after, &entries);
@@ -451,7 +457,7 @@ fn merge_entries(mut entries: Vec<DirEntry>, uncommitted: Vec<DirEntry>) -> Vec<
     entries
 }
 
-/// The names that the open directories have listed, by handle.
+/// Rebuilds the name index of each open directory from the checkpoint records, by handle.
 pub(crate) fn name_indexes(
     records: &[(CheckpointRecord, CheckpointEntry)],
 ) -> BTreeMap<u64, NameIndex> {

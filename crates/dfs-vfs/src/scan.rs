@@ -19,8 +19,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub(crate) use file_prefetcher::FilePrefetcher;
 pub(crate) use statahead::Statahead;
 
-/// Time after the start of a prefetch at which operations stop waiting for it. Prefetches of data
-/// are not hedged, so one unresponsive storage node would otherwise delay them until its timeout.
+/// Time after the start of a prefetch at which operations stop waiting for it. Unlike a read, a
+/// prefetch does not send a second request to another replica if the first is slow. Without this
+/// limit, one unresponsive storage node would delay the waiting operations until the prefetch times
+/// out.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Lets operations wait for a prefetch.

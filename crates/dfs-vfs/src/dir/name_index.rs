@@ -2,8 +2,8 @@
 
 use dfs_client::DirEntry;
 
-/// Maximum size of one index, bytes: about a million short names. Beyond it the older names are
-/// evicted.
+/// Maximum size of one index in bytes, enough for about a million short names. When an index grows
+/// beyond this size, its older names are evicted.
 const INDEX_BYTES_MAX: usize = 16 << 20;
 
 /// The names of one listing, in order.

@@ -1,15 +1,15 @@
 //! Detects scans of small files and selects the files to prefetch. Pure: no I/O and no clock.
 //!
 //! The detector knows the small files of recently fetched directory pages, in name order. Its input
-//! is the first read of each handle. Opening a file is not an input, because the kernel may have
-//! its pages.
+//! is the first read of each handle. Opening a file is not an input, because the kernel may serve
+//! the file from its page cache, and prefetching would then be wasted.
 //!
-//! A *run* is a series of reads in listing order. Each thread has a run. It may skip a few files,
-//! because the thread may be one of several workers, and it continues at the first file of another
-//! directory, because the thread may be walking a tree. Each page has a run too, which detects
-//! scans that start a new process for each file. The number of files that are prefetched (the
-//! *window*) is proportional to the length of the run, which limits the wasted work when the run
-//! ends.
+//! A *run* is a series of reads in listing order. Each thread has a run. The run may skip a few
+//! files, because the thread may be one of several workers. The run also continues at the first
+//! file of another directory, because the thread may be walking a tree. Each page has a run too,
+//! which detects scans that start a new process for each file. The number of files that are
+//! prefetched (the *window*) is proportional to the length of the run, which limits the wasted work
+//! when the run ends.
 //!
 //! If a thread keeps reading files of one directory in any order, that directory is prefetched from
 //! its beginning, provided that it fits into the cache. The files of a larger directory would be
@@ -31,7 +31,7 @@ const STRIDE_MAX: usize = 16;
 const RUN_MIN: usize = 3;
 /// Number of consecutive reads in one directory at which they are a scan in any order.
 const VISITS_MIN: usize = 8;
-/// Size of the window per file that has been read.
+/// Number of files by which the prefetch window grows for each file that has been read.
 const WINDOW_FILES_PER_READ: usize = 8;
 
 /// The part of a directory that a page covers.
@@ -98,7 +98,7 @@ struct ScanWindow {
 pub(super) struct ScanDetector {
     cache_bytes: u64,
     /// Total size of the files read or prefetched so far. A file is assumed to be cached until this
-    /// has grown by the size of the cache.
+    /// total has grown by the size of the cache.
     loaded_bytes: u64,
     pages: LruCache<u64, ListedPage>,
     next_page: u64,
@@ -184,7 +184,8 @@ impl ScanDetector {
         let mut batch = window.map_or_else(Vec::new, |window| {
             select_batch(&page.files, &window, evicted_before, self.cache_bytes / 4)
         });
-        // The read itself fetches a single file with fewer requests.
+        // Do not prefetch only the file that is being read. The read fetches that file with fewer
+        // requests.
         if batch == [position.index] {
             batch.clear();
         }

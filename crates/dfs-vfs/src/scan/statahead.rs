@@ -33,8 +33,9 @@ const FIRST_PAGE_ENTRIES: u32 = 32;
 const PAGE_ENTRIES_MAX: u32 = 1024;
 /// Maximum number of concurrent requests.
 const REQUESTS_MAX: usize = 8;
-/// Time after a request during which misses before the end of its page do not restart the scan.
-/// They come from slower workers, or are names that cannot be cached.
+/// Time after a request during which a miss of a name before the end of the requested page does not
+/// restart the scan. Such misses come from slower worker threads, or are for names that cannot be
+/// cached.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The lookup scans of one mount.
@@ -131,7 +132,8 @@ impl Statahead {
     /// Records that an RPC has found `name` in `dir`.
     pub(crate) fn record_miss(self: &Arc<Self>, dir: InodeId, name: &[u8]) {
         let cache = self.mount.cache();
-        // Without a lease, a page could not be cached either.
+        // If the name that was just looked up is not in the cache, this mount has no cache lease on
+        // the directory, and a prefetched page could not be cached either.
         if cache.entry(dir, name).is_none() {
             return;
         }

@@ -1,5 +1,5 @@
-//! What all components of one mount need: the client, the options, the kernel, and a way to
-//! run background tasks.
+//! [`MountContext`] has what all components of one mount need: the client, the mount options, the
+//! interface to the kernel's caches, and a way to run background tasks.
 
 use dfs_client::{Client, ClusterFile, MetadataCache};
 use dfs_types::{Attr, credential::AccessScope};
@@ -41,7 +41,8 @@ impl MountContext {
         &self.options
     }
 
-    /// The restrictions of the client's credential.
+    /// The restrictions of the client's credential: the subtree that it may use, whether it is
+    /// read-only, and which user ids it may act as.
     pub(crate) fn scope(&self) -> &AccessScope {
         &self.scope
     }
@@ -69,8 +70,9 @@ impl MountContext {
         self.stopped.cancel();
     }
 
-    /// Limits a wait for the commits of `file` to the client's deadline, unless the mount is `hard`
-    /// or they are advancing.
+    /// Awaits `work`, which waits for commits of `file`, and fails with [`Error::TimedOut`] after
+    /// the client's deadline. The wait continues beyond the deadline if the mount has the option
+    /// `hard`, or as long as a commit of `file` is making progress.
     pub(crate) async fn with_deadline<T>(
         &self,
         file: &ClusterFile,
@@ -88,7 +90,9 @@ impl MountContext {
         }
     }
 
-    /// Whether only the open file that has created the file with `attr` may modify it (F7).
+    /// Whether the file with `attr` is write-once, by the mount option or by its policy. Such a
+    /// file can be modified only through the handle that created it (rule F7 in
+    /// `docs/semantics.md`).
     pub(crate) fn is_write_once(&self, attr: &Attr) -> bool {
         self.options.write_once || attr.write_once
     }

@@ -1,4 +1,7 @@
 //! The error of a file system operation, and its errno.
+//!
+//! The *previous server* is the process that served the mount before a crash or an upgrade. It
+//! leaves the state of its open files in a *checkpoint* file (see `takeover`).
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -34,8 +37,8 @@ pub enum Error {
     /// EINVAL: the named argument is not valid.
     #[error("invalid argument: {0}")]
     InvalidArgument(&'static str),
-    /// E2BIG, as the kernel returns for still larger ones: an access control list has too many
-    /// entries.
+    /// E2BIG: an access control list has too many entries. The kernel returns the same errno for a
+    /// list that exceeds its own, larger limit.
     #[error("the access control list has too many entries")]
     AclTooLarge,
     /// EOPNOTSUPP: dfs does not implement the named feature.
@@ -53,8 +56,8 @@ pub enum Error {
     /// EACCES: the mode of a file that another mount is creating denies the access.
     #[error("another mount is creating this file with a mode that denies the access")]
     AccessDenied,
-    /// EROFS, EACCES or EPERM: the leader would reject the commit because of the credential's
-    /// scope.
+    /// EROFS, EACCES or EPERM: the leader would reject the commit because the mount's credential is
+    /// read-only or may not act as the user who has the permission.
     #[error("the credential of the mount does not allow this: {0}")]
     DeniedByScope(ErrorCode),
     /// EEXIST: this mount is creating a file with the same name.

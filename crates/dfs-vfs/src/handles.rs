@@ -31,7 +31,8 @@ impl<T> HandleTable<T> {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Allocates new numbers from `first` on. Lower ones belong to previous servers.
+    /// Allocates new numbers from `first` on. Lower numbers belong to the processes that served the
+    /// mount before a takeover.
     pub(crate) fn continue_at(&self, first: u64) {
         self.next.store(first, Ordering::Relaxed);
     }

@@ -76,7 +76,7 @@ pub trait KernelCache: Send + Sync {
     fn has_submounts(&self) -> bool;
 }
 
-/// Whether a file has its name in the cluster.
+/// Whether the cluster has the directory entry of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NameState {
     Committed,
@@ -94,8 +94,9 @@ pub(crate) struct KernelState {
     /// recall first changes the metadata cache and then looks for loans. So either the reply sees
     /// the changed cache and lends nothing, or the recall finds the loan.
     loans: Mutex<KernelLoans>,
-    /// Consulted before every invalidation of an inode, because an invalidation must not disturb a
-    /// size correction.
+    /// Consulted before every invalidation of an inode. A size correction reduces the kernel's
+    /// cached size of a file with a short READ reply, and the kernel would ignore that size if the
+    /// inode were invalidated during the request.
     size_corrections: Arc<SizeCorrections>,
 }
 

@@ -3,9 +3,11 @@
 //! A request does not carry the caller's supplementary groups. Where they would matter, these rules
 //! choose the more restrictive result, except when an ACL is set.
 //!
-//! The leader enforces the scope of the mount's credential. The scope is also checked here for
-//! changes that reach the leader only with a commit, so that the system call that makes the change
-//! fails, and not a later `close`.
+//! The *scope* of the mount's credential can make the mount read-only, confine it to a subtree, and
+//! limit the user and group ids that it may act as (its identity mapping). The metadata leader
+//! enforces the scope. But some changes, such as writes, reach the leader only when the file is
+//! committed. The scope is checked here too for those changes, so that the system call that makes
+//! the change fails, and not a later `close`.
 
 use dfs_types::{
     Attr, ErrorCode, FileKind, InodeId, SetAttr,
@@ -39,8 +41,10 @@ pub(crate) fn may_open(attr: &Attr, mode: OpenMode, caller: Caller) -> bool {
 
 /// Whether an inode loses its set-group-id bit when `caller` sets its access ACL.
 ///
-/// Shared directories typically have that bit and belong to a supplementary group of their users,
-/// so the restrictive result would be wrong too often.
+/// The bit is kept for members of the inode's group. Unlike the other rules, this one reads the
+/// caller's supplementary groups from `/proc`. Shared directories typically have the bit and belong
+/// to a supplementary group of their users, so assuming that the caller is not a member would clear
+/// the bit too often.
 pub(crate) fn acl_clears_set_group_id(attr: &Attr, caller: Caller) -> bool {
     attr.mode & libc::S_ISGID != 0
         && caller.uid != 0
@@ -59,7 +63,8 @@ pub(crate) fn mode_without_set_id(attr: &Attr, caller: Caller) -> Option<u32> {
     (attr.kind != FileKind::Directory && mode != attr.mode).then_some(mode)
 }
 
-/// Fails if `scope` does not allow writing to a file. The leader alone decides if it has an ACL.
+/// Fails if `scope` does not allow writing to a file. If the file has an access ACL, only the
+/// read-only restriction is checked here, and the permission check is left to the leader.
 pub(crate) fn check_scope_allows_write(scope: &AccessScope, attr: &Attr) -> Result<(), Error> {
     if scope.read_only {
         return Err(Error::DeniedByScope(ErrorCode::ReadOnly));
@@ -101,7 +106,8 @@ pub(crate) fn check_identity_allows_change(
     }
 }
 
-/// Rejects a change of an inode in a snapshot that would not reach the leader at once.
+/// Fails with EROFS for an inode in a snapshot. The leader rejects changes of such inodes too, so
+/// this check is needed only for changes that do not reach the leader at once.
 pub(crate) fn check_not_snapshot(ino: InodeId) -> Result<(), Error> {
     if ino.is_snapshot() {
         return Err(Error::ReadOnlySnapshot);

@@ -22,8 +22,9 @@ pub(crate) async fn serve(
 ) {
     loop {
         let recalls = holder.next_recalls().await;
-        // After one lease term, everything that the kernel had cached has timed out, so the recalls
-        // can be acknowledged even if an invalidation is stuck.
+        // The kernel never caches anything beyond the term of the leases. After one term,
+        // everything that the kernel had cached has timed out, so the recalls can be acknowledged
+        // even if an invalidation is stuck.
         drop(timeout(LEASE_TERM, apply(&mount, &inodes, &mut holder, recalls)).await);
     }
 }

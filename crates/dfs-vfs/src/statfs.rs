@@ -16,12 +16,14 @@ use crate::{
 
 /// RPC timeout.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// RPC timeout after a recent timeout, because `df` makes several calls.
+/// The shorter RPC timeout that applies after a recent timeout. `df` makes several calls, and would
+/// otherwise wait for the full timeout in each.
 const RPC_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(50);
 /// How long a timeout counts as recent.
 const UNREACHABLE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The last known values, each with its checkpoint entry.
+/// The last known values, each with the checkpoint entry that passes it on to the next server, the
+/// process that takes over the mount after a crash or an upgrade.
 pub(crate) struct StatfsCache {
     checkpoint_log: CheckpointLog,
     space: Mutex<(FileSystemSpace, CheckpointEntry)>,

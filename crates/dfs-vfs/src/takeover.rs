@@ -3,12 +3,12 @@
 //! The *server* is the process that answers the kernel's FUSE requests for a mount. After a crash
 //! or for an upgrade, a new server takes over the mount, and the kernel keeps using the handle
 //! numbers of the previous server. So every handle is checkpointed with its inode, access mode,
-//! sticky error and lock owners, and every open inode with its size and whether it is dirty. The
-//! next server restores the handles, and treats the loss of dirty data like a failed commit (rule
-//! F6 in `docs/semantics.md`).
+//! sticky error (a failure that later calls must report) and lock owners, and every open inode with
+//! its size and whether it is dirty. The next server restores the handles, and treats the loss of
+//! dirty data like a failed commit (rule F6 in `docs/semantics.md`).
 //!
-//! Directory name indexes are too expensive to checkpoint continuously, so they are recorded only
-//! on a clean shutdown.
+//! The name indexes of open directories, which map listing offsets to names, are too expensive to
+//! checkpoint continuously, so they are recorded only on a clean shutdown.
 //!
 //! | the server dies before                       | the next server                                |
 //! |----------------------------------------------|------------------------------------------------|

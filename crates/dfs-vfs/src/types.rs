@@ -1,4 +1,6 @@
 //! Options, arguments and results of file system operations.
+//!
+//! The codes F3, F7 and F8 refer to the rules in `docs/semantics.md`.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
@@ -7,7 +9,8 @@ use dfs_types::{Attr, FileKind, InodeId, SubvolumeId, Timestamp, XattrPresence, 
 
 /// Maximum size of a write request, bytes. The kernel splits larger writes.
 pub const WRITE_BYTES_MAX: u32 = 1 << 20;
-/// Free inode count without a quota. There is no limit, but some applications stop at 0.
+/// The number of free inodes that is reported without a quota. dfs has no limit then, but some
+/// applications refuse to work if the number is 0.
 const INODES_FREE: u64 = 1 << 32;
 
 /// Options of a mount.
@@ -17,10 +20,12 @@ pub struct MountOptions {
     pub root: InodeId,
     /// Whether a file can be modified only through the handle that created it (F7).
     pub write_once: bool,
-    /// Maximum timeout of the kernel's names and attributes. A client that uses follower reads
-    /// holds no leases, and caches for this time. Zero disables all caching of metadata.
+    /// Maximum time for which the kernel may cache names and attributes. A client that reads from
+    /// metadata followers gets no cache leases from the leader, and itself caches for this time.
+    /// Zero disables all caching of metadata.
     pub attr_timeout: Duration,
-    /// Interval between background commits of shared files; zero disables them.
+    /// Interval between background commits of dirty files that other mounts can already see; zero
+    /// disables them.
     pub commit_interval: Duration,
     /// When other mounts see a new or rewritten file.
     pub visibility: Visibility,
@@ -119,9 +124,9 @@ pub struct OpenReply {
 /// Whether opening a file keeps or invalidates its cached pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CacheMode {
-    /// They are valid.
+    /// The cached pages are valid.
     Keep,
-    /// They may be stale, and the kernel must drop them.
+    /// The cached pages may be stale, and the kernel must drop them.
     Drop,
 }
 
@@ -238,7 +243,8 @@ impl From<StatFs> for FileSystemSpace {
     fn from(stats: StatFs) -> Self {
         let cluster_free =
             stats.usable_bytes(stats.capacity_bytes.saturating_sub(stats.used_bytes));
-        // df(1) shows the difference as used, so the total grows with a usage above the limit.
+        // df(1) shows total minus free as used. If the usage exceeds the quota, report the usage as
+        // the total, so that the used figure stays correct.
         let (total_bytes, free_bytes) = match stats.quota.bytes {
             Some(limit) => (
                 limit.max(stats.usage.bytes),

@@ -24,10 +24,10 @@ const EXTENTS_MAX: u32 = 4096;
 /// Bytes read at a time for a checksum.
 const HASH_STEP: usize = 1 << 20;
 
-/// Security labels, which the kernel requests on its own. An RPC each time would cost more than
-/// the operation itself, so they are rejected locally. The error is EOPNOTSUPP instead of
-/// ENODATA so that `ls -l` stops asking for every file, which makes it three times faster on a
-/// cached tree.
+/// The security labels that the kernel requests on its own during other operations. An RPC for each
+/// request would cost more than those operations, so they are rejected locally. The error is
+/// EOPNOTSUPP instead of ENODATA so that `ls -l` stops asking for every file, which makes it three
+/// times faster on a cached tree.
 const KERNEL_NAMES: [&[u8]; 5] = [
     b"security.selinux",
     b"security.ima",
@@ -107,8 +107,8 @@ impl Sha256Cache {
     /// SHA-256 of the committed content, in hex. A file that is exactly one chunk has it in its
     /// layout. Other files are read, once per data version.
     ///
-    /// Hashing a large file outlasts the request timeout, so the hash state is kept for the next
-    /// call.
+    /// Hashing a large file can take longer than the request timeout. The hash state is therefore
+    /// kept, and the next call continues where the failed call has stopped.
     pub(crate) async fn get(&self, client: &Client, ino: InodeId) -> Result<Vec<u8>, Error> {
         let (attr, layout, _) = client
             .layout(ino, 0, 1)
@@ -129,7 +129,8 @@ impl Sha256Cache {
             // Concurrent requests for the same version wait here.
             let mut hashed = hashed.lock().await;
             while hashed.bytes < attr.size {
-                // Reading a hole never waits, and must not starve the other requests of the mount.
+                // Yield explicitly. Reading a hole never waits, so hashing a large sparse file
+                // would otherwise starve the other requests of the mount.
                 tokio::task::yield_now().await;
                 crate::cancellation::check()?;
                 let pieces = reader.read_at(hashed.bytes, HASH_STEP).await?;

@@ -267,17 +267,17 @@ fn locking_refreshes_open_file() -> Result<()> {
         let file = open(mount)?;
         for _ in 0..15 {
             if use_flock {
-                flock(&file, libc::LOCK_EX)?
+                flock(&file, libc::LOCK_EX)?;
             } else {
-                drop(record_lock(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?)
+                record_lock(&file, libc::F_SETLKW, libc::F_WRLCK, 0, 0)?;
             }
             let mut number = [0];
             file.read_exact_at(&mut number, 7)?;
             file.write_all_at(&[number[0] + 1], 7)?;
             if use_flock {
-                flock(&file, libc::LOCK_UN)?
+                flock(&file, libc::LOCK_UN)?;
             } else {
-                drop(record_lock(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?)
+                record_lock(&file, libc::F_SETLK, libc::F_UNLCK, 0, 0)?;
             }
         }
         Ok(files::close(file)?)

@@ -22,7 +22,7 @@ export DFS_TEST_TREE
 cluster_tests --nocapture --include-ignored cp_tree::real_tree
 
 say "Costs of small files and small writes, at full size"
-cluster_tests --nocapture --include-ignored --test-threads 1 ' costs::'
+cluster_tests --nocapture --include-ignored --test-threads 1 resources::costs::
 
 say "What mirrors and backups send, on a tree of 100,000 files"
 cluster_tests --nocapture --include-ignored --test-threads 1 only_what_has_changed
@@ -33,7 +33,7 @@ cluster_tests --nocapture --include-ignored dense::
 unset DFS_TEST_FULL_SIZE
 for round in $(seq "$rounds"); do
     say "Failures, round $round of $rounds"
-    for module in failures restart dev full; do
-        cluster_tests --include-ignored " $module::"
+    for module in faults::failures faults::restart administration::dev faults::full; do
+        cluster_tests --include-ignored "$module::"
     done
 done

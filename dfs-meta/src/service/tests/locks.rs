@@ -163,6 +163,9 @@ async fn new_leader_ignores_a_report_that_was_built_for_its_predecessor() {
         ..report(&holder, &new_leader)
     };
     holder.meta.renew_session(current).await.expect("renews");
+    // A session starts out marked, so the new leader may be waiting for the rival's report too.
+    let no_locks = report(&rival, &new_leader);
+    rival.meta.renew_session(no_locks).await.expect("renews");
     assert!(
         send_lock(&mut rival, v1::LockAction::TryLock, true)
             .await

@@ -145,17 +145,27 @@ impl LockClient {
         lock: Lock,
         action: LockAction,
     ) -> Result<LockOutcome, Error> {
-        let request = || v1::LockRequest {
-            session_id: lock.owner.session.0,
-            lock: Some(convert::lock_to_wire(ino, &lock)),
-            action: convert::lock_action_to_wire(action).into(),
-        };
         self.meta.drain_log_of(ino).await?;
         let operation = format!("lock inode {ino}");
-        let response = self
-            .meta
-            .call(Route::Holder, Retry::UntilDeadline, &operation, request)
-            .await?;
+        let response = loop {
+            let attempts = self.sessions().locks().attempts();
+            let request = || v1::LockRequest {
+                session_id: lock.owner.session.0,
+                lock: Some(convert::lock_to_wire(ino, &lock)),
+                action: convert::lock_action_to_wire(action).into(),
+                epoch: attempts.begin(),
+            };
+            let response = self
+                .meta
+                .call(Route::Holder, Retry::UntilDeadline, &operation, request)
+                .await?;
+            attempts.finish(&response);
+            // The request is outdated if another one was abandoned while it was in flight.
+            // Repeating it raises no epoch, so two requests cannot keep outdating each other.
+            if response.newer_epoch.is_none() {
+                break response;
+            }
+        };
         if let Some(wire) = response.conflict {
             let (_, conflict) = convert::lock(NO_SESSION, &wire)?;
             return Ok(LockOutcome::Conflict(conflict));

@@ -160,10 +160,10 @@ impl SessionRenewer {
         let space = sessions.space().report();
         let created = Instant::now();
         let sent_ns = boot_now_ns();
-        let locks = if delta.full {
+        let (locks, lock_epoch) = if delta.full {
             sessions.locks().report(session.id(), self.leader)
         } else {
-            Vec::new()
+            (Vec::new(), 0)
         };
         let request = || {
             // A follower read can still open a file that was unlinked this long ago, so garbage
@@ -184,6 +184,7 @@ impl SessionRenewer {
                 leader_term: self.leader.term,
                 leader_incarnation: self.leader.number,
                 locks: locks.clone(),
+                lock_epoch,
                 age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
                 reservations,
                 local_reservations,

@@ -210,7 +210,7 @@ impl SessionTracker {
     pub(crate) fn new(saved: Option<SavedSession>) -> Self {
         let (checkpoint, locks) = saved.map(SessionCheckpoint::new).unwrap_or_default();
         Self {
-            locks: HeldLocks::from_saved(locks),
+            locks: HeldLocks::from_saved(locks, checkpoint.number_base()),
             checkpoint,
             ..Self::default()
         }

@@ -64,6 +64,9 @@ pub(crate) enum Fault {
     LoseResponse,
     /// Delays the request until [`Proxy::heal`].
     HoldRequest,
+    /// Responds as if the connection had broken, and keeps the request for
+    /// [`Proxy::deliver_stranded`].
+    StrandRequest,
     /// Delays a read until this many ranges have been requested, and then releases all held
     /// requests.
     HoldUntilRanges(usize),
@@ -111,6 +114,7 @@ pub(crate) struct Proxy {
     rules: Mutex<Vec<Rule>>,
     healed: watch::Sender<()>,
     held_responses: Mutex<usize>,
+    stranded: Mutex<Vec<http::Request<Body>>>,
     /// The method and the first message of each request.
     requests: Mutex<Vec<(String, Bytes)>>,
 }
@@ -143,6 +147,7 @@ impl Proxy {
             rules: Mutex::default(),
             healed: watch::Sender::new(()),
             held_responses: Mutex::default(),
+            stranded: Mutex::default(),
             requests: Mutex::default(),
         });
         let listener = tokio::net::TcpListener::from_std(listener).expect("a runtime exists");
@@ -179,6 +184,17 @@ impl Proxy {
     pub(crate) fn heal(&self) {
         self.rules.lock().clear();
         self.healed.send_replace(());
+    }
+
+    /// Forwards the requests that [`Fault::StrandRequest`] has kept, and waits until the node has
+    /// answered them.
+    pub(crate) async fn deliver_stranded(&self) {
+        let stranded = std::mem::take(&mut *self.stranded.lock());
+        assert!(!stranded.is_empty(), "no request was stranded");
+        for request in stranded {
+            let response = self.forward(request).await.expect("the node answers");
+            collect(response.into_body()).await.expect("a response");
+        }
     }
 
     /// Returns the number of responses that have been held so far.
@@ -238,16 +254,19 @@ impl Proxy {
         let fault = self.take_fault(&method);
         let message = Bytes::copy_from_slice(&data[5..5 + length as usize]);
         self.requests.lock().push((method, message));
+        let request = http::Request::from_parts(head, buffered(data, None));
         match fault {
             Some(Fault::HoldUntilRanges(count)) => self.hold_until_ranges(count, &mut healed).await,
             Some(Fault::Reject(code)) => return Err(RpcError::from(code).into()),
+            Some(Fault::StrandRequest) => {
+                self.stranded.lock().push(request);
+                return Err(Status::unknown("connection reset"));
+            }
             Some(Fault::HoldRequest) => healed.changed().await.expect("the proxy exists"),
             Some(Fault::Queue(time)) => return Ok(advancing_queue(time)),
             _ => {}
         }
-        let response = self
-            .forward(http::Request::from_parts(head, buffered(data, None)))
-            .await?;
+        let response = self.forward(request).await?;
         match fault {
             Some(Fault::LoseResponse) => return Err(Status::unknown("connection reset")),
             Some(Fault::HoldResponse) => {

@@ -413,6 +413,83 @@ async fn grant_that_arrives_after_the_report_to_a_new_leader_is_not_trusted() {
 }
 
 #[tokio::test]
+async fn abandoned_unlock_does_not_release_the_next_lock_of_its_owner() {
+    for fails_over in [false, true] {
+        let mut cluster = Cluster::with_flags(1, 3, &[("--session-lease", "6s")]).await;
+        let dfs = cluster.connect().await;
+        let rival = cluster.connect().await;
+        let ino = put(&dfs, "f", b"old").await.ino();
+        let request = whole_file_lock(LockMode::Exclusive);
+        let locks = dfs.locks();
+        let lock = async || {
+            let outcome = locks.try_lock(ino, request, false).await;
+            assert_eq!(outcome.expect("answered").conflict(), None);
+        };
+
+        lock().await;
+        cluster.meta().inject("Lock", Fault::StrandRequest, 1);
+        locks.unlock(ino, request).await;
+        lock().await;
+        if fails_over {
+            cluster.nodes.stop_meta(0).await;
+            cluster.nodes.start_meta(0).await;
+            // This waits until the first client has reported its lock.
+            let conflict = rival.locks().test_lock(ino, request).await;
+            assert!(conflict.expect("answered").is_some());
+        }
+        cluster.meta().deliver_stranded().await;
+
+        let outcome = rival.locks().try_lock(ino, request, false).await;
+        let conflict = outcome.expect("answered").conflict();
+        assert!(conflict.is_some(), "both clients hold the lock");
+    }
+}
+
+#[tokio::test]
+async fn abandoned_lock_request_does_not_lock_the_file_again() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let rival = cluster.connect().await;
+    let ino = put(&dfs, "f", b"old").await.ino();
+    let request = whole_file_lock(LockMode::Exclusive);
+
+    cluster.meta().inject("Lock", Fault::StrandRequest, 1);
+    let outcome = dfs.locks().try_lock(ino, request, false).await;
+    assert_eq!(outcome.expect("answered").conflict(), None);
+    dfs.locks().unlock(ino, request).await;
+    cluster.meta().deliver_stranded().await;
+
+    let outcome = rival.locks().try_lock(ino, request, false).await;
+    assert_eq!(outcome.expect("answered").conflict(), None);
+}
+
+#[tokio::test]
+async fn lock_request_that_is_overtaken_by_the_retry_of_another_owner_is_repeated() {
+    let cluster = Cluster::start(1, 3).await;
+    let dfs = cluster.connect().await;
+    let rival = cluster.connect().await;
+    let slow_file = put(&dfs, "slow", b"old").await.ino();
+    let other_file = put(&dfs, "other", b"old").await.ino();
+    let request = whole_file_lock(LockMode::Exclusive);
+    let locks = dfs.locks();
+
+    cluster.meta().inject("Lock", Fault::HoldRequest, 1);
+    let mut locking = std::pin::pin!(locks.try_lock(slow_file, request, false));
+    tokio::select! {
+        outcome = &mut locking => panic!("the request was not held: {outcome:?}"),
+        () = wait_until("the request is held", || cluster.meta().calls("Lock") == 1) => {}
+    }
+    cluster.meta().inject("Lock", Fault::LoseResponse, 1);
+    let outcome = locks.try_lock(other_file, request, false).await;
+    assert_eq!(outcome.expect("answered").conflict(), None);
+    cluster.heal();
+
+    assert_eq!(locking.await.expect("answered").conflict(), None);
+    let conflict = rival.locks().test_lock(slow_file, request).await;
+    assert!(conflict.expect("answered").is_some());
+}
+
+#[tokio::test]
 async fn conditional_unlock_decides_between_the_lock_requests_of_its_owner() {
     let cluster = Cluster::start(1, 3).await;
     let dfs = cluster.connect().await;

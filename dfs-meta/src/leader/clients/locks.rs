@@ -12,6 +12,13 @@
 //! previous leader with a grant is still on its way at that time, the client repeats the lock
 //! request.
 //!
+//! A request can also arrive after its client has given up on it. Suppose that an unlock is stuck
+//! in a broken connection. The client retries it on a new connection, and then locks the file
+//! again. If the first unlock arrived now, it would release a lock that the client believes to
+//! hold. The client therefore raises its *lock epoch* whenever it gives up on an attempt, and the
+//! leader ignores requests with a lower epoch than it has seen from the session. A report carries
+//! the epoch to a new leader.
+//!
 //! Most sessions never take a lock. If such a session dies together with the old leader, it must
 //! not block all locking until it expires. The leader therefore *marks* a session in the Raft log
 //! before granting its first lock, and a new leader waits only for the marked sessions. The mark is
@@ -86,6 +93,33 @@ impl WaitQueues {
     }
 }
 
+/// All locks that a session holds, as its client lists them in a full renewal.
+#[derive(Debug, Default)]
+pub(crate) struct LockReport {
+    pub(crate) locks: Vec<(InodeId, Lock)>,
+    /// The client's lock epoch at the moment at which it collected `locks`.
+    pub(crate) epoch: u64,
+}
+
+/// What the leader has done with a request to lock or unlock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LockDecision {
+    /// The lock is granted, or the range is unlocked.
+    Applied,
+    /// Another owner holds this conflicting lock.
+    Conflict(Lock),
+    /// The request was ignored, because the session has since sent this higher lock epoch.
+    Outdated { newer_epoch: u64 },
+}
+
+/// An unlock by a session that has not reported its locks yet.
+#[derive(Debug)]
+struct EarlyUnlock {
+    ino: InodeId,
+    lock: Lock,
+    epoch: u64,
+}
+
 #[derive(Debug, Default)]
 struct LockState {
     table: LockTable,
@@ -94,14 +128,26 @@ struct LockState {
     /// The sessions that are certainly marked in the Raft log, each with the last time at which it
     /// held or requested a lock. Only these sessions are granted locks.
     marked: HashMap<SessionId, Instant>,
-    /// Unlocks by sessions that have not reported their locks yet.
-    early_unlocks: HashMap<SessionId, Vec<(InodeId, Lock)>>,
+    early_unlocks: HashMap<SessionId, Vec<EarlyUnlock>>,
+    /// The highest lock epoch that each session has sent.
+    epochs: HashMap<SessionId, u64>,
     /// Whether all sessions from earlier terms have reported their locks or ended. This stays true,
     /// because new sessions hold no locks.
     is_complete: bool,
 }
 
 impl LockState {
+    /// Records that `session` has sent `epoch`. If that lock epoch is outdated, returns the current
+    /// one.
+    ///
+    /// The epoch 0 is never outdated. It comes from a client of release 0.3.0, which would mistake
+    /// the response to an ignored request for a grant.
+    fn observe_epoch(&mut self, session: SessionId, epoch: u64) -> Option<u64> {
+        let highest = self.epochs.entry(session).or_default();
+        *highest = epoch.max(*highest);
+        (epoch != 0 && epoch < *highest).then_some(*highest)
+    }
+
     /// Adds the locks that a session reports, and returns those that conflict with the locks of
     /// another session. Only the first report counts, because this leader has seen every change
     /// since.
@@ -110,22 +156,24 @@ impl LockState {
     /// shared one, and B has then been granted a shared lock. If A never got its response, it still
     /// reports the exclusive lock, and corrects that with its retry. B's lock must survive in the
     /// meantime.
-    fn recover(
-        &mut self,
-        session: SessionId,
-        mut locks: Vec<(InodeId, Lock)>,
-    ) -> Vec<(InodeId, Lock)> {
+    fn recover(&mut self, session: SessionId, report: LockReport) -> Vec<(InodeId, Lock)> {
         if !self.recovered.insert(session) {
             return Vec::new();
         }
+        let mut locks = report.locks;
         locks.retain(|(ino, lock)| {
             let is_conflicting = self.table.conflict(*ino, lock).is_some();
             self.table.restore(*ino, *lock);
             is_conflicting
         });
-        for (ino, lock) in self.early_unlocks.remove(&session).unwrap_or_default() {
-            self.table
-                .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
+        let unlocks = self.early_unlocks.remove(&session).unwrap_or_default();
+        for EarlyUnlock { ino, lock, epoch } in unlocks {
+            // An unlock of an earlier epoch is older than the report. If the report lists the lock,
+            // then its owner has acquired it again since.
+            if epoch >= report.epoch {
+                self.table
+                    .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
+            }
         }
         locks
     }
@@ -137,8 +185,12 @@ impl LockState {
         metadata: &MetaState,
         ino: InodeId,
         lock: Lock,
-    ) -> Result<(), LeaderError> {
+        epoch: u64,
+    ) -> Result<LockDecision, LeaderError> {
         let session = lock.owner.session;
+        if let Some(newer_epoch) = self.observe_epoch(session, epoch) {
+            return Ok(LockDecision::Outdated { newer_epoch });
+        }
         if !self.recovered.contains(&session) {
             let kept = |other: SessionId| self.early_unlocks.get(&other).map_or(0, Vec::len);
             if share_usage(metadata, session, kept) >= EARLY_UNLOCKS_MAX {
@@ -147,11 +199,11 @@ impl LockState {
             self.early_unlocks
                 .entry(session)
                 .or_default()
-                .push((ino, lock));
+                .push(EarlyUnlock { ino, lock, epoch });
         }
         self.table
             .unlock(ino, lock.class, lock.owner, lock.start, lock.end);
-        Ok(())
+        Ok(LockDecision::Applied)
     }
 
     /// Drops a session that has ended. Returns whether it held a lock.
@@ -159,6 +211,7 @@ impl LockState {
         self.recovered.remove(&session);
         self.marked.remove(&session);
         self.early_unlocks.remove(&session);
+        self.epochs.remove(&session);
         self.table.remove_session(session)
     }
 
@@ -183,6 +236,7 @@ impl LockState {
         self.recovered.retain(|session| keep(*session));
         self.marked.retain(|session, _| keep(*session));
         self.early_unlocks.retain(|session, _| keep(*session));
+        self.epochs.retain(|session, _| keep(*session));
         self.table.retain(keep)
     }
 }
@@ -303,14 +357,15 @@ impl LockManager {
         counts
     }
 
-    /// Acquires a lock, waiting up to `timeout`. Returns the conflicting lock if that fails. The
-    /// session must be marked.
+    /// Acquires a lock, waiting up to `timeout` for a conflicting lock to be released. The session
+    /// must be marked.
     pub(crate) async fn lock(
         &self,
         ino: InodeId,
         request: Lock,
+        epoch: u64,
         timeout: Duration,
-    ) -> Result<Option<Lock>, RpcError> {
+    ) -> Result<LockDecision, RpcError> {
         let deadline = Instant::now() + timeout;
         self.wait_for_recovery().await;
         loop {
@@ -318,17 +373,25 @@ impl LockManager {
             let mut released = pin!(self.waiters.wait(ino));
             released.as_mut().enable();
             self.term.check_session(request.owner.session).await?;
-            let Some(conflict) = self.try_lock(ino, request)? else {
-                return Ok(None);
-            };
-            if timeout_at(deadline, released).await.is_err() {
-                return Ok(Some(conflict));
+            let decision = self.try_lock(ino, request, epoch)?;
+            if !matches!(decision, LockDecision::Conflict(_))
+                || timeout_at(deadline, released).await.is_err()
+            {
+                return Ok(decision);
             }
         }
     }
 
-    fn try_lock(&self, ino: InodeId, request: Lock) -> Result<Option<Lock>, LeaderError> {
+    fn try_lock(
+        &self,
+        ino: InodeId,
+        request: Lock,
+        epoch: u64,
+    ) -> Result<LockDecision, LeaderError> {
         let mut state = self.recovered_state()?;
+        if let Some(newer_epoch) = state.observe_epoch(request.owner.session, epoch) {
+            return Ok(LockDecision::Outdated { newer_epoch });
+        }
         // The mark may have been cleared again if this process was suspended after setting it. The
         // client's retry marks the session again.
         if !state.marked.contains_key(&request.owner.session) {
@@ -355,7 +418,7 @@ impl LockManager {
         let conflict = state.table.try_lock(ino, request).err();
         let session = request.owner.session;
         tracing::debug!(%session, %ino, is_granted = conflict.is_none(), "lock requested");
-        Ok(conflict)
+        Ok(conflict.map_or(LockDecision::Applied, LockDecision::Conflict))
     }
 
     /// Returns a lock that conflicts with `request`, if there is one.
@@ -366,7 +429,12 @@ impl LockManager {
     }
 
     /// Releases what the owner of `lock` holds in its range.
-    pub(crate) async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<(), RpcError> {
+    pub(crate) async fn unlock(
+        &self,
+        ino: InodeId,
+        lock: Lock,
+        epoch: u64,
+    ) -> Result<LockDecision, RpcError> {
         self.term.read_linearizable(|_| ()).await?;
         let mut state = self.state.lock();
         let may_split = lock.start > 0 && lock.end < u64::MAX;
@@ -375,12 +443,13 @@ impl LockManager {
         {
             return Err(LeaderError::TooManyLocks.into());
         }
-        self.term
-            .read_local(|metadata| state.unlock(metadata, ino, lock))?;
+        let decision = self
+            .term
+            .read_local(|metadata| state.unlock(metadata, ino, lock, epoch))?;
         drop(state);
-        tracing::debug!(session = %lock.owner.session, %ino, "lock released");
+        tracing::debug!(session = %lock.owner.session, %ino, ?decision, "unlock requested");
         self.waiters.wake(ino);
-        Ok(())
+        Ok(decision)
     }
 
     /// Returns the number of locks of the session's credential if that is restricted, and else 0.
@@ -434,7 +503,9 @@ impl LockManager {
     }
 
     /// Restores the locks that `session` held under the previous leader.
-    pub(super) fn recover(&self, session: SessionId, mut locks: Vec<(InodeId, Lock)>) {
+    pub(super) fn recover(&self, session: SessionId, report: LockReport) {
+        let LockReport { mut locks, epoch } = report;
+        self.state.lock().observe_epoch(session, epoch);
         if !self.awaits_report(session) {
             return;
         }
@@ -457,7 +528,7 @@ impl LockManager {
             locks.truncate(RESTRICTED_LOCKS_MAX.saturating_sub(held));
         }
         tracing::debug!(%session, locks = locks.len(), "session has reported its locks");
-        let conflicts = state.recover(session, locks);
+        let conflicts = state.recover(session, LockReport { locks, epoch });
         drop(state);
         self.reported.notify_waiters();
         for (ino, lock) in conflicts {
@@ -503,6 +574,14 @@ mod tests {
     use super::*;
 
     const FILE: InodeId = InodeId(7);
+    const EPOCH: u64 = 5;
+
+    fn report(locks: &[(InodeId, Lock)]) -> LockReport {
+        LockReport {
+            locks: locks.to_vec(),
+            epoch: EPOCH,
+        }
+    }
 
     fn lock(session: u64) -> Lock {
         let owner = LockOwner {
@@ -540,14 +619,17 @@ mod tests {
     #[test]
     fn locks_of_a_session_are_recovered_once() {
         let mut state = LockState::default();
-        assert_eq!(state.recover(SessionId(1), vec![(FILE, lock(1))]), []);
+        assert_eq!(state.recover(SessionId(1), report(&[(FILE, lock(1))])), []);
         assert_eq!(
-            state.recover(SessionId(2), vec![(FILE, lock(2))]),
+            state.recover(SessionId(2), report(&[(FILE, lock(2))])),
             [(FILE, lock(2))],
             "another session holds it"
         );
         assert_eq!(state.table.conflict(FILE, &lock(2)), Some(lock(1)));
-        assert_eq!(state.recover(SessionId(1), vec![(InodeId(8), lock(1))]), []);
+        assert_eq!(
+            state.recover(SessionId(1), report(&[(InodeId(8), lock(1))])),
+            []
+        );
         assert_eq!(
             state.table.conflict(InodeId(8), &lock(2)),
             None,
@@ -566,28 +648,57 @@ mod tests {
         let mut state = LockState::default();
         let metadata = MetaState::default();
         for _ in 0..EARLY_UNLOCKS_MAX {
-            state.unlock(&metadata, FILE, lock(1)).expect("is kept");
+            state
+                .unlock(&metadata, FILE, lock(1), EPOCH)
+                .expect("is kept");
         }
-        let refused = state.unlock(&metadata, FILE, lock(1));
+        let refused = state.unlock(&metadata, FILE, lock(1), EPOCH);
         assert!(matches!(refused, Err(LeaderError::LocksNotRecovered)));
 
-        state.unlock(&metadata, FILE, lock(2)).expect("is kept");
-        assert_eq!(state.recover(SessionId(2), vec![(FILE, lock(2))]), []);
-        assert!(state.table.is_empty());
-        assert_eq!(state.recover(SessionId(1), Vec::new()), []);
         state
-            .unlock(&metadata, FILE, lock(1))
+            .unlock(&metadata, FILE, lock(2), EPOCH)
+            .expect("is kept");
+        assert_eq!(state.recover(SessionId(2), report(&[(FILE, lock(2))])), []);
+        assert!(state.table.is_empty());
+        assert_eq!(state.recover(SessionId(1), report(&[])), []);
+        state
+            .unlock(&metadata, FILE, lock(1), EPOCH)
             .expect("has reported");
+    }
+
+    #[test]
+    fn early_unlock_of_an_earlier_epoch_does_not_release_a_reported_lock() {
+        let mut state = LockState::default();
+        let abandoned = state.unlock(&MetaState::default(), FILE, lock(1), EPOCH - 1);
+        abandoned.expect("is kept");
+        state.recover(SessionId(1), report(&[(FILE, lock(1))]));
+        assert_eq!(state.table.conflict(FILE, &lock(2)), Some(lock(1)));
+    }
+
+    #[test]
+    fn requests_without_an_epoch_are_never_outdated() {
+        let mut state = LockState::default();
+        assert_eq!(state.observe_epoch(SessionId(1), EPOCH), None);
+        assert_eq!(state.observe_epoch(SessionId(1), 0), None);
+        assert_eq!(state.observe_epoch(SessionId(1), EPOCH - 1), Some(EPOCH));
+        assert_eq!(state.observe_epoch(SessionId(2), EPOCH - 1), None);
     }
 
     #[test]
     fn stale_report_does_not_restore_released_lock() {
         let mut state = LockState::default();
         let metadata = MetaState::default();
-        state.unlock(&metadata, FILE, lock(1)).expect("is kept");
-        state.unlock(&metadata, FILE, lock(2)).expect("is kept");
+        state
+            .unlock(&metadata, FILE, lock(1), EPOCH)
+            .expect("is kept");
+        state
+            .unlock(&metadata, FILE, lock(2), EPOCH)
+            .expect("is kept");
         assert_eq!(
-            state.recover(SessionId(1), vec![(FILE, lock(1)), (InodeId(8), lock(1))]),
+            state.recover(
+                SessionId(1),
+                report(&[(FILE, lock(1)), (InodeId(8), lock(1))])
+            ),
             []
         );
         assert_eq!(state.table.conflict(FILE, &lock(3)), None);

@@ -15,12 +15,15 @@ use dfs_fsm::{AccessChecker, Command, MetaState};
 use dfs_proto::status::RpcError;
 use dfs_types::{
     InodeId, SessionId, SubvolumeId, UploadId, commit::NameReservation,
-    credential::IdentityMapping, id::Pin, lock::Lock,
+    credential::IdentityMapping, id::Pin,
 };
 use parking_lot::MutexGuard;
 
 use self::table::{FileUser, PINS_MAX, PINS_PER_STEP, PinReport, PinSnapshot, SessionTable};
-use super::{locks::LockManager, reservations::ReservationManager};
+use super::{
+    locks::{LockManager, LockReport},
+    reservations::ReservationManager,
+};
 use crate::{
     blocking::{PlannerMutex, allow_blocking},
     leader::{LeaderError, pause::PauseDetector, term::LeaderTerm},
@@ -120,7 +123,7 @@ impl SessionManager {
         let (mut state, now) = self.lock();
         state.table.opened(session, report.pins, now)?;
         drop(state);
-        self.locks.recover(session, Vec::new());
+        self.locks.recover(session, LockReport::default());
         Ok(())
     }
 
@@ -147,7 +150,7 @@ impl SessionManager {
         &self,
         session: SessionId,
         mut report: PinReport,
-        locks: Vec<(InodeId, Lock)>,
+        locks: LockReport,
         reservations: &[NameReservation],
     ) -> Result<bool, RpcError> {
         self.term.check_session(session).await?;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
-use dfs_types::{
-    ErrorCode, InodeId, SessionId,
-    lock::{Lock, LockMode},
-};
+use dfs_types::{ErrorCode, InodeId, SessionId, lock::LockMode};
 
 use super::logged_changes;
-use crate::service::{MetaService, invalid, security::access};
+use crate::{
+    leader::clients::locks::LockDecision,
+    service::{MetaService, invalid, security::access},
+};
 
 /// Maximum time that a lock request blocks before the client must retry. Shorter than the timeout
 /// after which a client looks for another leader.
@@ -36,7 +36,7 @@ pub(crate) async fn handle_lock(
             if error.code == ErrorCode::SessionExpired
                 && matches!(action, convert::LockAction::Unlock) =>
         {
-            return Ok(not_granted(ino, None));
+            return Ok(v1::LockResponse::default());
         }
         result => result?,
     }
@@ -45,11 +45,12 @@ pub(crate) async fn handle_lock(
         convert::LockAction::Wait => LOCK_WAIT_MAX,
         convert::LockAction::Test => {
             check_lock(service, caller, session, ino, LockMode::Shared).await?;
-            return Ok(not_granted(ino, locks.test(ino, lock).await?));
+            let conflict = locks.test(ino, lock).await?;
+            let decision = conflict.map_or(LockDecision::Applied, LockDecision::Conflict);
+            return Ok(response(ino, decision));
         }
         convert::LockAction::Unlock => {
-            locks.unlock(ino, lock).await?;
-            return Ok(not_granted(ino, None));
+            return Ok(response(ino, locks.unlock(ino, lock, request.epoch).await?));
         }
     };
     check_lock(service, caller, session, ino, lock.kind).await?;
@@ -60,8 +61,9 @@ pub(crate) async fn handle_lock(
             .run(credential, 0, locks.mark(session))
             .await?;
     }
-    if let Some(conflict) = locks.lock(ino, lock, timeout).await? {
-        return Ok(not_granted(ino, Some(conflict)));
+    let decision = locks.lock(ino, lock, request.epoch, timeout).await?;
+    if decision != LockDecision::Applied {
+        return Ok(response(ino, decision));
     }
     // Return the file's attributes, because the new holder of the lock must see all earlier
     // commits. If its cache is current, they save it a request. The lock is already granted, so a
@@ -74,8 +76,8 @@ pub(crate) async fn handle_lock(
     )
     .await;
     Ok(v1::LockResponse {
-        conflict: None,
         attr: attr.ok().and_then(Result::ok).map(|attr| (&attr).into()),
+        ..response(ino, decision)
     })
 }
 
@@ -106,9 +108,12 @@ async fn check_lock(
     .await
 }
 
-fn not_granted(ino: InodeId, conflict: Option<Lock>) -> v1::LockResponse {
-    v1::LockResponse {
-        conflict: conflict.map(|lock| convert::lock_to_wire(ino, &lock)),
-        ..v1::LockResponse::default()
+fn response(ino: InodeId, decision: LockDecision) -> v1::LockResponse {
+    let mut response = v1::LockResponse::default();
+    match decision {
+        LockDecision::Applied => {}
+        LockDecision::Conflict(lock) => response.conflict = Some(convert::lock_to_wire(ino, &lock)),
+        LockDecision::Outdated { newer_epoch } => response.newer_epoch = Some(newer_epoch),
     }
+    response
 }

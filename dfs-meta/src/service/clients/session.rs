@@ -16,7 +16,7 @@ use dfs_types::{
 
 use super::{logged_changes, space};
 use crate::{
-    leader::clients::{sessions::table::PinReport, space::SpaceRequest},
+    leader::clients::{locks::LockReport, sessions::table::PinReport, space::SpaceRequest},
     service::{
         MetaService, invalid,
         limits::{read_budget, read_budget::ReadSize},
@@ -173,6 +173,10 @@ async fn renew(
         .iter()
         .map(|wire| convert::lock(session, wire))
         .collect::<Result<_, _>>()?;
+    let locks = LockReport {
+        locks,
+        epoch: request.lock_epoch,
+    };
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
     if logged_changes::may_have_log(caller.credential()) {

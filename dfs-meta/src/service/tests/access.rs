@@ -169,6 +169,7 @@ fn lock_request(session_id: u64, lock: v1::FileLock, action: v1::LockAction) -> 
         session_id,
         lock: Some(lock),
         action: action.into(),
+        epoch: 1,
     }
 }
 

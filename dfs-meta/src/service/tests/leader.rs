@@ -19,6 +19,7 @@ fn exclusive_lock(client: &TestClient) -> v1::LockRequest {
             ..Default::default()
         }),
         action: v1::LockAction::TryLock.into(),
+        epoch: 1,
     }
 }
 
@@ -84,7 +85,7 @@ async fn ended_term_rejects_requests_and_its_successor_starts_empty() {
     let session = dfs_types::SessionId(client.session);
     let renewed = old
         .sessions()
-        .renew(session, Default::default(), Vec::new(), &[])
+        .renew(session, Default::default(), Default::default(), &[])
         .await;
     assert_eq!(
         renewed.map_err(|error| error.code),

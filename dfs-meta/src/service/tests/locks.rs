@@ -22,6 +22,7 @@ fn lock(client: &TestClient, action: v1::LockAction, exclusive: bool) -> v1::Loc
         session_id: client.session,
         lock: Some(lock),
         action: action.into(),
+        epoch: 1,
     }
 }
 

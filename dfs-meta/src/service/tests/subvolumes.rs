@@ -918,6 +918,7 @@ async fn scope_and_permissions_apply_inside_snapshots() {
             ..Default::default()
         }),
         action: v1::LockAction::TryLock.into(),
+        epoch: 1,
     };
     let granted = into_result(client.meta.lock(request).await).expect("locks");
     assert_eq!(granted.attr.map(|attr| attr.ino), Some(public));

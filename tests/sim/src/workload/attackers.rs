@@ -233,6 +233,7 @@ impl Attacker {
                 uploads: Vec::new(),
             }),
             locks: locked.map(whole_file_lock).collect(),
+            lock_epoch: 1,
             reservations: names.chain([self.inode_reservation(newest)]).collect(),
             age_ms: match self.kind {
                 AttackerKind::Reader => self.plan.report_age_ms,
@@ -406,6 +407,7 @@ impl Attacker {
             session_id: self.session_id,
             lock: Some(whole_file_lock(ino)),
             action: v1::LockAction::TryLock.into(),
+            epoch: 1,
         };
         self.send(&request).await.map(drop)
     }

@@ -5,7 +5,10 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use dfs_proto::{convert, v1};
@@ -46,13 +49,55 @@ pub(crate) struct HeldLocks {
     /// locked.
     reported_to: Mutex<LeaderIncarnation>,
     gates: Mutex<HashMap<(InodeId, u64), Arc<Gate>>>,
+    /// The lock epoch; see [`LockAttempts`]. Never 0, which marks a client without epochs.
+    epoch: AtomicU64,
+}
+
+/// The attempts to send one lock or unlock request.
+///
+/// An attempt that got no response may still reach the leader. An unlock that arrived after the
+/// owner's next lock would release that lock. Every attempt therefore carries the client's *lock
+/// epoch*, which is raised when an attempt is abandoned: when the next attempt begins, or when this
+/// value is dropped without a response. The leader ignores the requests of earlier epochs.
+pub(crate) struct LockAttempts<'a> {
+    epoch: &'a AtomicU64,
+    awaits_response: AtomicBool,
+}
+
+impl LockAttempts<'_> {
+    /// Begins an attempt, and returns its epoch.
+    pub(crate) fn begin(&self) -> u64 {
+        if self.awaits_response.swap(true, Ordering::SeqCst) {
+            self.epoch.fetch_add(1, Ordering::SeqCst);
+        }
+        self.epoch.load(Ordering::SeqCst)
+    }
+
+    /// Records that the latest attempt has got `response`.
+    pub(crate) fn finish(self, response: &v1::LockResponse) {
+        // The leader knows a higher epoch than this process only if the previous process could not
+        // write its checkpoint. Every request would then be ignored.
+        if let Some(epoch) = response.newer_epoch {
+            self.epoch.fetch_max(epoch, Ordering::SeqCst);
+        }
+        self.awaits_response.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Drop for LockAttempts<'_> {
+    fn drop(&mut self) {
+        if *self.awaits_response.get_mut() {
+            self.epoch.fetch_add(1, Ordering::SeqCst);
+        }
+    }
 }
 
 type Gate = tokio::sync::Mutex<()>;
 
 impl HeldLocks {
-    /// Starts with the locks of the previous process.
-    pub(crate) fn from_saved(saved: SavedLocks) -> Self {
+    /// Starts with the locks of the previous process, and with a lock epoch above `last_epoch`, so
+    /// that the leader ignores requests which that process has left in flight.
+    pub(crate) fn from_saved(saved: SavedLocks, last_epoch: u64) -> Self {
         let build_table = |saved: Vec<(InodeId, Lock)>| {
             let mut locks = LockTable::default();
             for (ino, lock) in saved {
@@ -67,6 +112,7 @@ impl HeldLocks {
             held: build_table(saved.held),
             releasing: build_table(saved.releasing),
             lost,
+            epoch: AtomicU64::new(last_epoch + 1),
             ..Self::default()
         }
     }
@@ -119,23 +165,35 @@ impl HeldLocks {
         gate.lock_owned().await
     }
 
+    pub(crate) fn attempts(&self) -> LockAttempts<'_> {
+        LockAttempts {
+            epoch: &self.epoch,
+            awaits_response: AtomicBool::new(false),
+        }
+    }
+
     /// Returns the leader for which [`Self::report`] was last called.
     pub(crate) fn reported_to(&self) -> LeaderIncarnation {
         *self.reported_to.lock()
     }
 
-    /// Returns all locks of `session` in wire format, for reporting to `leader`.
+    /// Returns all locks of `session` in wire format, for reporting to `leader`, and the lock epoch
+    /// at that moment.
     pub(crate) fn report(
         &self,
         session: SessionId,
         leader: LeaderIncarnation,
-    ) -> Vec<v1::FileLock> {
+    ) -> (Vec<v1::FileLock>, u64) {
         let held = self.held();
         *self.reported_to.lock() = leader;
-        held.iter()
-            .filter(|(_, l)| l.owner.session == session)
-            .map(|(ino, l)| convert::lock_to_wire(ino, l))
-            .collect()
+        let locks = held
+            .iter()
+            .filter(|(_, lock)| lock.owner.session == session)
+            .map(|(ino, lock)| convert::lock_to_wire(ino, lock))
+            .collect();
+        // Read while `held` is locked. With a later epoch, the leader would take the list to be
+        // newer than an unlock that it does not reflect.
+        (locks, self.epoch.load(Ordering::SeqCst))
     }
 
     /// Records that the locks of the expired `session` are lost, and returns their number. Calls

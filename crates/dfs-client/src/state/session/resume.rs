@@ -28,7 +28,8 @@ pub const RESERVED_RECORD_KINDS: u8 = 16;
 const SESSION_KIND: u8 = 1;
 const LOCK_KIND: u8 = 2;
 
-/// Sequence numbers reserved for each process: more than it can use in its lifetime.
+/// Sequence numbers and lock epochs reserved for each process: more than it can use in its
+/// lifetime.
 const SEQS_PER_PROCESS: u64 = 1 << 40;
 
 /// Session state loaded from a record file. The client checkpoints its own state to the same file.
@@ -235,6 +236,12 @@ impl SessionCheckpoint {
         previous.map_or_else(Uuid::random, |previous| previous.client_id)
     }
 
+    /// Returns a number that no sequence number or lock epoch of an earlier process exceeds.
+    pub(crate) fn number_base(&self) -> u64 {
+        let process_number = self.0.as_ref().map_or(0, |inner| inner.process_number);
+        process_number * SEQS_PER_PROCESS
+    }
+
     /// Checkpoints a new session. Returns the base of its sequence numbers and, for this
     /// process's first session, the id of the previous process's session.
     pub(crate) fn session_opened(
@@ -260,7 +267,7 @@ impl SessionCheckpoint {
                 .map(|entry| state.session = Some(entry)),
         };
         log_failure(outcome, "session");
-        (inner.process_number * SEQS_PER_PROCESS, previous)
+        (self.number_base(), previous)
     }
 
     /// Replaces a file's lock records with the held locks, those whose release is unacknowledged,

@@ -93,12 +93,10 @@ impl MetaServer {
     ) -> Result<Self, ServerError> {
         let address = config.daemon.listen;
         // Bind first, so that a duplicate process fails before it touches the data directory.
-        let listener = transport::listen(address)
-            .await
-            .map_err(|source| ServerError::Listen {
-                address: address.to_string(),
-                source,
-            })?;
+        let listener = transport::listen(address).map_err(|source| ServerError::Listen {
+            address: address.to_string(),
+            source,
+        })?;
         let leader_client = refresh::leader_client(config, &credentials)?;
         let node = RaftNode::start(config.raft(), credentials.clone()).await?;
         let cancel = CancellationToken::new();

@@ -106,7 +106,7 @@ async fn serve_routes(address: SocketAddr, routes: Router, stop: impl Future<Out
 async fn listen(address: SocketAddr) -> Box<dyn Listener> {
     let mut attempts = 0_u32;
     loop {
-        match transport::listen(address).await {
+        match transport::listen(address) {
             Ok(listener) => return listener,
             Err(error) => {
                 attempts = attempts.saturating_add(1);

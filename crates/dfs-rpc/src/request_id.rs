@@ -199,10 +199,8 @@ mod tests {
         stream::call(&mut channel, request).await.expect("response");
     }
 
-    async fn start(credentials: &Credentials, relay: Relay) -> Channel {
-        let listener = transport::listen(([127, 0, 0, 1], 0).into())
-            .await
-            .expect("free port");
+    fn start(credentials: &Credentials, relay: Relay) -> Channel {
+        let listener = transport::listen(([127, 0, 0, 1], 0).into()).expect("free port");
         let address = listener.local_addr().expect("bound").to_string();
         let incoming = transport::incoming(listener, credentials, DataEncryption::On);
         tokio::spawn(transport::server().serve_with_incoming(relay, incoming));
@@ -226,16 +224,14 @@ mod tests {
                 seen: seen.clone(),
                 next: None,
             },
-        )
-        .await;
+        );
         let primary = start(
             &credentials,
             Relay {
                 seen,
                 next: Some(secondary),
             },
-        )
-        .await;
+        );
 
         let id = RequestId::random();
         id.scope(send(primary.clone())).await;

@@ -394,8 +394,8 @@ pub fn bind(address: SocketAddr) -> io::Result<Box<dyn BoundSocket>> {
 ///
 /// # Errors
 /// Fails if the address is in use or is not local.
-pub async fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-    platform::current().listen(address).await
+pub fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+    bind(address)?.listen()
 }
 
 /// A stream of accepted connections, for [`Server::serve_with_incoming_shutdown`]. Dropping it

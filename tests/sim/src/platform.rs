@@ -29,10 +29,6 @@ impl Platform for SimulatedPlatform {
         Ok(Box::new(BoundAddress(address)))
     }
 
-    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        Box::pin(async move { net::listen(address) })
-    }
-
     /// Runs `work` in an ordinary task, after the simulated latency of the disk.
     fn spawn_blocking(&self, work: BlockingWork) -> JoinHandle<Box<dyn Any + Send>> {
         let delay = World::with(World::disk_delay).unwrap_or_default();

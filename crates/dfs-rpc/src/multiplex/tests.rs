@@ -60,7 +60,7 @@ impl Fixture {
                 .issue("node", role, AccessScope::default(), vec![])
                 .unwrap()
         });
-        let listener = transport::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let listener = transport::listen(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (sender, arrivals) = mpsc::unbounded_channel();
         let shutdown = CancellationToken::new();

@@ -24,9 +24,6 @@ pub trait Platform: Send + Sync {
     /// Fails if the address is in use or is not local.
     fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn BoundSocket>>;
 
-    /// Binds `address` and listens on it. Fails like [`Platform::bind`].
-    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
-
     /// Runs `work`, which may block on a disk, without blocking the async runtime.
     fn spawn_blocking(&self, work: BlockingWork) -> JoinHandle<Box<dyn Any + Send>>;
 

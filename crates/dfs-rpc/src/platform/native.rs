@@ -30,7 +30,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Minimum interval between warnings about such failures.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The listen backlog of a [`BoundSocket`].
+/// The listen backlog. After a failover, all clients connect to the new leader at once, and one whose
+/// connection does not fit into the backlog loses a second.
 const BACKLOG: u32 = 1024;
 
 pub(super) struct NativePlatform;
@@ -55,10 +56,6 @@ impl Platform for NativePlatform {
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         Ok(Box::new(socket))
-    }
-
-    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        Box::pin(async move { TcpListener::bind(address).await.map(Into::into) })
     }
 
     fn spawn_blocking(&self, work: BlockingWork) -> JoinHandle<Box<dyn Any + Send>> {

@@ -44,23 +44,29 @@ const STORAGE_NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
 const CENTURY_DAYS: u32 = 36_500;
 const ARCHIVE_BYTES_MAX: u64 = 1_000_000;
 
-/// The optional features that an archive uses.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The optional features that an archive uses. Each set includes the earlier ones.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum FeatureSet {
     /// Those of release 0.2.0.
     #[default]
     Basic,
     /// Also storage classes, expiry and S3 lifecycle rules.
     Lifecycle,
+    /// Also the records of feature version 4: exemptions from expiry, the reasons of trash entries,
+    /// and files that share chunks with another subvolume.
+    Exemptions,
 }
 
 impl FeatureSet {
     /// Returns the features of the programs under test, which may be those of an earlier release.
     fn of_programs() -> Result<Self> {
-        Ok(match program::dfsctl(&["class", "--help"])?.code {
-            0 => Self::Lifecycle,
-            _ => Self::Basic,
-        })
+        // Each of these commands came with the same release as the features.
+        for (command, features) in [("reset", Self::Exemptions), ("class", Self::Lifecycle)] {
+            if program::dfsctl(&[command, "--help"])?.code == 0 {
+                return Ok(features);
+            }
+        }
+        Ok(Self::Basic)
     }
 }
 
@@ -83,7 +89,7 @@ fn recorded_cluster(features: FeatureSet) -> Builder {
         FeatureSet::Basic => Cluster::builder(),
         // The default class is that of `STORAGE_NODES`, so these have the same data in every
         // archive.
-        FeatureSet::Lifecycle => Cluster::builder()
+        FeatureSet::Lifecycle | FeatureSet::Exemptions => Cluster::builder()
             .storages(6)
             .storage_classes(&["ssd", "ssd", "ssd", "hdd", "hdd", "hdd"]),
     };
@@ -210,6 +216,32 @@ fn check_lifecycle_policy(cluster: &Cluster) -> Result<()> {
         .map(drop)
 }
 
+/// Exempts `/tiered/kept` from expiry, and replaces a file in it with a clone from another
+/// subvolume.
+fn write_exemption(cluster: &Cluster, root: &Path) -> Result<()> {
+    fs::create_dir(root.join("tiered/kept"))?;
+    dfsctl(cluster, 0, "policy set /tiered/kept --expire-after off")?;
+    run(
+        root,
+        "echo old > tiered/kept/f; cp --reflink=auto replicated tiered/kept/new
+         mv tiered/kept/new tiered/kept/f",
+    )?;
+    dfsctl(cluster, 0, "wait placed --timeout 180s")?;
+    check_exemption(cluster)
+}
+
+fn check_exemption(cluster: &Cluster) -> Result<()> {
+    let subvolumes = dfsctl_json(cluster, "policy list")?;
+    let mut rows = subvolumes.as_array().into_iter().flatten();
+    let kept = rows.find(|row| row["path"] == "/tiered/kept");
+    let policy = &kept.context("/tiered/kept has no policy")?["policy"];
+    ensure!(policy["expire_after_s"] == 0, "{policy}");
+    let replaced = "trash list --prefix /tiered/ --reason replaced";
+    let paths = column(cluster, replaced, "path")?;
+    ensure!(paths == serde_json::json!(["/tiered/kept/f"]), "{paths}");
+    Ok(())
+}
+
 /// Checks that `storage-1` has small chunks, and that all their segments are sealed.
 fn ensure_segments_are_sealed(cluster: &Cluster) -> Result<()> {
     let segments: BTreeSet<_> = cluster
@@ -237,16 +269,19 @@ fn record_release(archive: &Path) -> Result<()> {
     let features = FeatureSet::of_programs()?;
     let mut site = Site::start(recorded_cluster(features).gateways(1))?;
     let root = site.data().with_file_name("");
-    if features == FeatureSet::Lifecycle {
+    if features >= FeatureSet::Lifecycle {
         set_default_class(site.cluster(), 6)?;
     }
     site.mirror_to(&site, "mirror token /replica", "")?;
     write_data(&site)?;
     write_settings(&site, &root)?;
     let bucket = RecordedBucket::write(site.cluster())?;
-    if features == FeatureSet::Lifecycle {
+    if features >= FeatureSet::Lifecycle {
         bucket.write_rule(site.cluster())?;
         write_lifecycle_policy(site.cluster(), &root)?;
+    }
+    if features >= FeatureSet::Exemptions {
+        write_exemption(site.cluster(), &root)?;
     }
     site.cluster_mut().stop("s3-1")?;
     dfsctl(site.cluster(), 0, "snapshot create /data second")?;
@@ -378,10 +413,13 @@ fn check_data_directories(archive: &Path) -> Result<()> {
     ensure!(fs::read(root.join("doomed/f"))? == b"b\n");
     if let Some(bucket) = &contents.bucket {
         bucket.check(&cluster)?;
-        if contents.features == FeatureSet::Lifecycle {
+        if contents.features >= FeatureSet::Lifecycle {
             bucket.check_rule(&cluster)?;
             check_lifecycle_policy(&cluster)?;
         }
+    }
+    if contents.features >= FeatureSet::Exemptions {
+        check_exemption(&cluster)?;
     }
 
     // The target has another address now.

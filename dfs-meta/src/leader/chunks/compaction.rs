@@ -5,8 +5,8 @@
 //! - The window is fragmented into many small extents.
 //! - Most bytes of a chunk are *dead*: they were overwritten or truncated, and no extent refers to
 //!   them. Once the remaining extents have been copied, the chunk can be deleted.
-//! - The file is a clone or was moved, and its chunks are stored under another policy (replication,
-//!   erasure coding, storage class) than that of the file's subvolume.
+//! - The file's chunks are stored under another policy (replication, erasure coding, storage class)
+//!   than that of the file's subvolume, for example after a clone from another subvolume.
 //!
 //! ```text
 //! commit or scan ──► planner ── job ──► writer ── hash ──► verifier ── hash ──► Command::Compact
@@ -311,8 +311,8 @@ impl Compactor {
             let nodes = match new.purpose {
                 CopyPurpose::Compaction => &mut candidates,
                 // Unlike compaction, a copy to another policy may free no space. It therefore goes
-                // only to nodes with headroom, so that it neither causes trash to be evicted nor
-                // takes the last free space from clients.
+                // only to nodes with headroom, so that it does not take the last free space from
+                // clients and the trash.
                 CopyPurpose::Policy { .. } => with_headroom.get_or_insert_with(|| {
                     let chunk_bytes = u64::from(metadata.cluster().settings().chunk_size);
                     let mut nodes = candidates.clone();

@@ -519,9 +519,10 @@ impl GarbageCollector {
     /// - Excess replicas, for example after a cancelled drain, are trimmed after a grace period.
     /// - Deleted chunks in an erasure-coded stripe are freed when the stripe is repacked.
     ///
-    /// Both kinds count as free only while new chunks still fit. The second kind also counts for a
-    /// while after an eviction. Otherwise evicting erasure-coded trash would seem to free nothing,
-    /// and every round would evict the same amount again.
+    /// Both kinds count as free only while enough nodes still have room for new chunks and a fifth
+    /// of the trash headroom. The second kind also counts for a while after an eviction. Otherwise
+    /// evicting erasure-coded trash would seem to free nothing, and every round would evict the
+    /// same amount again.
     fn bytes_to_evict(&self, metadata: &MetaState) -> u64 {
         let counters = metadata.counters();
         if counters.trash_files == 0 && counters.garbage_files == 0 {

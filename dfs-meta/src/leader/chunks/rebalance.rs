@@ -3,8 +3,9 @@
 //!
 //! The last two kinds of move make up the *rebalance*, which an administrator starts, and which
 //! runs while the metadata says that one is in progress. Moves between storage classes always run,
-//! and also take the trash off a class that is filling up. So does the *placement audit*, which
-//! finds the *misplaced* chunks: those whose replicas share more failure domains than necessary.
+//! and also take the trash off a class that is filling up. The *placement audit* also runs without
+//! a rebalance. It finds the *misplaced* chunks: those whose replicas share more failure domains
+//! than necessary.
 //!
 //! A move is a copy of low priority, followed by a *trim*, which verifies the other replicas and
 //! then deletes the old one. The job table limits the copies per disk, and the planner limits the
@@ -229,9 +230,9 @@ impl ClusterView {
         let supporting = self.metadata.chunks().supporting_nodes(record);
         let (from, to) = topology.improving_move(&supporting)?;
         let find = |id: NodeId| placement::find(&self.candidates, id);
-        // Leave a stripe alone if the move would take a member off its storage class, and the
-        // stripe already has no more members in one rack or host than it can lose. The move would
-        // gain little, and the member would be moved back to its class.
+        // Leave a stripe member alone if the target is outside its storage class, and the member's
+        // present rack and host hold no more members than the stripe can lose. The move would gain
+        // little, and the member would be moved back to its class.
         if let Some(stripe) = record.stripe
             && !find(to)?.is_in(
                 self.metadata

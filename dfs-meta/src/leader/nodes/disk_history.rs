@@ -139,7 +139,8 @@ pub(crate) fn check(node: &StorageNode, seen: Option<TimelinePosition>) -> Resul
 
 /// Drops from the metadata the replicas that are `missing` from a page of the chunk report of
 /// `node`. If the node has just started and this loses a chunk, first fences all nodes that have
-/// recently started without some of their chunks.
+/// recently started without some of their chunks. A node that reports a failed volume causes no
+/// fence, because the failure explains its missing replicas.
 pub(super) async fn drop_missing(
     leader: &Leader,
     node: NodeId,

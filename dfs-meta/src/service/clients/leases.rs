@@ -151,8 +151,10 @@ fn grant_exclusive_name(
 }
 
 /// Removes the precondition from each commit of a name that `session` has reserved under an
-/// exclusive lease on that name, unless another session may have used the name. Where the
-/// precondition stays, it can never hold.
+/// exclusive lease on that name, unless another session may have used the name. A precondition that
+/// stays can never hold in the state machine, so the commit fails unless the reservation table
+/// removes it. The table does that, for example, if the session has reported the reservation in
+/// time, or if the file is not created with `O_EXCL`.
 ///
 /// The caller must have locked the names, or another session could still take one after this check.
 pub(crate) fn settle_name_claims(leader: &Leader, session: SessionId, op: &mut Op) {

@@ -101,12 +101,11 @@ pub(crate) async fn handle_mutate(
     let recalled = leader.leases().recall(origin, &permitted).await?;
     leases::settle_name_claims(&leader, context.session, &mut mutation.op);
 
-    // The future has several kilobytes. It is pinned here and passed by reference, because each
-    // async function that it were moved into would reserve room for another copy.
+    // The future is several kilobytes in size, so it is pinned here and passed by reference. If it
+    // were passed by value, each async function on the way would reserve room for another copy.
     let applied = pin!(async {
         // 6. Check it against the caller's access rights and the name reservations, propose it, and
-        //    wait until it
-        // is applied.
+        //    wait until it is applied.
         let batch = BatchDirectories::of(&mutation.op);
         let is_claim = matches!(mutation.op, Op::ClaimDirectories(_));
         let (reply, inodes) = context.propose(mutation, locks, recalled).await?;
@@ -126,9 +125,9 @@ pub(crate) async fn handle_mutate(
     let response = read_budget::with_checks(service, caller, size, applied).await?;
 
     // 8. A batch or an administrative command does not wait for name locks, and may have put
-    //    another
-    // inode under a name since stage 5. That inode was recalled when the mutation was applied. The
-    // caller must not learn of the change while another client can still use the old state.
+    //    another inode under a name since stage 5. That inode was recalled when the mutation was
+    //    applied. The caller must not learn of the change while another client can still use the
+    //    old state.
     leader.leases().recall_unannounced(Some(origin)).await;
     Ok(response)
 }

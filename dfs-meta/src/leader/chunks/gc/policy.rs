@@ -168,9 +168,10 @@ pub(crate) fn median_skew_ns(mut node_skews_ns: Vec<i64>) -> i64 {
     }
 }
 
-/// Returns how many bytes must be freed so that a new chunk fits: the total free-space deficit of
-/// the `replication` emptiest writable nodes, on distinct hosts if there are enough hosts. A node
-/// should have `reserve_bytes` plus `headroom_per_mille` of its capacity free.
+/// Returns how many bytes must be freed so that `replication` nodes each have `reserve_bytes` plus
+/// `headroom_per_mille` of their capacity free. It adds up the deficits of the nodes that lack the
+/// least, on distinct hosts if there are enough hosts. Nodes that are suspect or in maintenance
+/// count too, but draining nodes do not.
 ///
 /// Having fewer than `replication` nodes adds no deficit, because evicting trash would not help.
 pub(crate) fn bytes_to_free(

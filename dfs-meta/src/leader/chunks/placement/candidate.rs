@@ -62,13 +62,14 @@ impl Candidate {
         self.state != NodeState::Decommissioned && !self.draining
     }
 
-    /// Returns whether a replica of `bytes` fits without causing trash to be evicted.
+    /// Returns whether a replica of `bytes` fits and leaves [`Self::headroom_bytes`] free.
     pub(crate) fn has_headroom(&self, bytes: u64, settings: &LeaderSettings) -> bool {
         self.has_space(bytes, self.headroom_bytes(settings))
     }
 
-    /// Returns the bytes that background moves and copies must leave free on the node, so that they
-    /// do not cause trash to be evicted.
+    /// Returns the bytes that background moves and copies must leave free on the node: the reserve
+    /// or the trash headroom, whichever is larger. This is somewhat less than the free space below
+    /// which garbage collection counts a node as low, which is the sum of both plus two chunks.
     pub(crate) fn headroom_bytes(&self, settings: &LeaderSettings) -> u64 {
         let headroom_bytes = self.capacity_bytes / 1000 * settings.trash_headroom_per_mille;
         settings.reserve_bytes.max(headroom_bytes)

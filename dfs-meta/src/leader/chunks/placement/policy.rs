@@ -49,9 +49,10 @@ pub(crate) enum Availability {
 
 /// Returns whether the cluster has at least `replicas` hosts, counting those that are down.
 ///
-/// If it has, placement keeps the replicas of a chunk on distinct hosts. Otherwise, while one of
-/// three hosts is down, the third replica could go to a second node on one of the remaining hosts.
-/// That would hide the missing redundancy, and a write could reach its quorum on a single machine.
+/// If it has, placement keeps the replicas of a chunk on distinct hosts. Without this rule, while
+/// one of three hosts is down, the third replica could go to a second node on one of the remaining
+/// hosts. That would hide the missing redundancy, and a write could reach its quorum on a single
+/// machine.
 pub(crate) fn has_hosts_for(candidates: &[Candidate], replicas: usize) -> bool {
     let mut hosts = Vec::with_capacity(replicas);
     let mut staying = candidates.iter().filter(|node| node.is_staying());

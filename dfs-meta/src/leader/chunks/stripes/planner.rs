@@ -248,7 +248,8 @@ impl<'a> StripePlanner<'a> {
     }
 
     /// Returns the writer, which computes and stores the new chunks, and the verifier, which checks
-    /// them. Each is the least loaded of `nodes`, with ties going to the earlier one.
+    /// them. The writer is the least loaded of `nodes`, and the verifier the least loaded of the
+    /// others. Ties go to the earlier node.
     fn choose_workers(&self, nodes: &[NodeId]) -> Result<(NodeId, NodeId), TaskObstacle> {
         let loads = self.table.loads();
         let writer = nodes
@@ -318,8 +319,8 @@ impl<'a> StripePlanner<'a> {
         })
     }
 
-    /// Chooses the node for another replica. The node must keep enough space free that no trash is
-    /// evicted.
+    /// Chooses the node for another replica. The replica must leave `trash_headroom_per_mille` of
+    /// the node's capacity free.
     fn choose_target(
         &self,
         chunk: ChunkId,

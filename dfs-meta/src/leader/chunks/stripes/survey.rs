@@ -136,7 +136,9 @@ pub(super) struct StripeSurvey {
     tasks: Vec<StripeTask>,
     /// Why some chunks cannot be encoded with the nodes that are in service.
     blocked: Option<String>,
-    /// The earliest `oldest_warm` of the [`ChunkPool`]s that have enough chunks to form a stripe.
+    /// The earliest `oldest_warm` of the [`ChunkPool`]s with at least two chunks, which is enough
+    /// for a short stripe. A pool without warm chunks counts with its newest cold chunk while it
+    /// waits for [`SETTLE_TIME_S`].
     oldest_warm: Option<(u32, u32)>,
     /// The earliest time in seconds at which any warm chunk becomes cold.
     next_change_s: Option<u32>,

@@ -885,8 +885,9 @@ impl LeaseTable {
     }
 
     /// Revokes the leases that sessions other than `session` have on `dir` and its files, provided
-    /// that all their holders are idle, which means that their terms have ended. Otherwise, or if
-    /// there are too many leases to check, revokes nothing and returns false.
+    /// that none of these leases is usable now, for example because the terms of their holders have
+    /// ended. Otherwise, or if there are too many leases to check, revokes nothing and returns
+    /// false.
     fn evict_readers(&mut self, dir: InodeId, session: SessionId, now: Duration) -> bool {
         let files = self
             .children

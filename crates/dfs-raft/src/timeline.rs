@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Number of [`ProposerRun`]s that a timeline remembers. A new run begins with about every change
-/// of the leader.
+/// Number of [`ProposerRun`]s that a timeline remembers. There is about one run for each change of
+/// the leader.
 const RUNS_MAX: usize = 256;
 /// Number of runs in [`Timeline::recent`].
 const RECENT_RUNS: usize = 8;
@@ -113,8 +113,9 @@ impl Timeline {
         self.earlier.iter().chain(&self.latest)
     }
 
-    /// Returns the first index that has a different proposer in `other`. Checks both ends of each
-    /// run, up to the last index that `other` has applied.
+    /// Returns an index that has a different proposer in `other`, if there is one. Checks only the
+    /// two ends of each run, up to the last index that `other` has applied, so the histories may
+    /// have forked before the returned index.
     fn first_missing_in(&self, other: &Self) -> Option<u64> {
         let end = other.tip()?.index;
         self.runs()

@@ -1,8 +1,9 @@
 //! The queue of commands that wait for a log entry.
 //!
-//! Commands from administrators and from the heartbeats of storage nodes are urgent. They overtake
-//! the commands of clients, and get a log entry of their own, so that they do not wait while client
-//! commands are applied. Within each [`Priority`], the queue is first in, first out.
+//! The commands from the heartbeats of storage nodes, and most commands from administrators, are
+//! urgent. They never share a log entry with the commands of clients, and the two kinds of entry
+//! take turns, so an urgent command does not wait behind a backlog of client commands. Within each
+//! [`Priority`], the queue is first in, first out.
 
 use dfs_fsm::{ApplyResult, Command};
 use dfs_proto::{

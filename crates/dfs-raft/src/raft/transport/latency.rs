@@ -14,7 +14,7 @@ const WINDOW: usize = 50;
 pub(crate) enum Latency {
     #[default]
     Normal,
-    /// Round trips take at least half of the time at which the cluster stops working reliably.
+    /// Round trips take at least half of the limit above which the cluster stops working reliably.
     High,
 }
 

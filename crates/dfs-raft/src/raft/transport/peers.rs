@@ -297,7 +297,9 @@ impl Peers {
     }
 
     /// Makes the module `identity` check the peers now. This is called when a peer has sent the
-    /// notification of [`Peers::notify_removed`], or when a handshake comes from an unknown member.
+    /// notification of [`Peers::notify_removed`], or when a handshake comes from an unknown member
+    /// whose log has forked from this node's. While this node has no cluster id, any unknown member
+    /// counts.
     pub(crate) fn request_check(&self) {
         self.check_requested.notify_one();
     }

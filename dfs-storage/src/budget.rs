@@ -8,10 +8,11 @@
 //!
 //! Compaction and erasure coding jobs hold memory while they read from other nodes, and so do
 //! degraded reads, which decode a lost chunk from its stripe. Each therefore has its own budget
-//! too. Incoming replicas have a budget for each priority: those of repair and background jobs wait
-//! longer for the disk, and would fill a budget that they shared with the replicas of client
-//! writes. For the same reason, repair shares no budget with background jobs. These extra budgets
-//! come on top of the configured total, but most nodes never use enough of them to exceed it.
+//! too. Incoming replicas have three budgets, for client writes, repair and background jobs: the
+//! replicas of repair and background jobs wait longer for the disk, and would fill a budget that
+//! they shared with the replicas of client writes. For the same reason, repair shares no budget
+//! with background jobs. These extra budgets come on top of the configured total, but most nodes
+//! never use enough of them to exceed it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -14,8 +14,9 @@
 //!
 //! Every step is first come, first served:
 //!
-//! - A *lane* is a mutex that lets only one upload of a client credential wait for the next steps.
-//!   Credentials thus take turns, however many uploads each has.
+//! - A *lane* is a mutex that lets one upload at a time wait for the next steps. Each client
+//!   credential has one lane for direct and one for queued uploads. Credentials thus take turns,
+//!   however many uploads each has.
 //! - A *share* is the memory that one credential may hold. It is smaller than the budget, so that a
 //!   client which holds its memory without sending leaves some for other clients.
 //! - The *front* limits how many queued uploads compete with direct uploads for the budget.

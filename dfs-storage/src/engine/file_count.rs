@@ -36,8 +36,8 @@ const FILES_AT_START: u64 = 2048;
 /// Approximate number of files that one background step counts. On a busy hard disk, other
 /// background jobs such as deletions wait until the step ends.
 const FILES_PER_STEP: u64 = 4096;
-/// The totals are saved again when they differ from the saved totals by more than those divided by
-/// this number.
+/// The totals are saved again when they have changed by more than 1/N since they were saved, where
+/// N is this number.
 const SAVE_DIVISOR: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]

@@ -62,7 +62,8 @@ pub fn replicas(dir: &Path) -> io::Result<Vec<ReplicaLocation>> {
         }
     }
     // While the segments are being read, the node may copy the live records of one segment to
-    // another and remove the first. The copies could be missed, so start over if a segment changes.
+    // another and remove the first. The copies could be missed, so start over if a listed segment
+    // is removed or sealed while it is being read.
     let segments = dir.join(SEGMENTS_DIR);
     loop {
         match packed_replicas(&segments) {

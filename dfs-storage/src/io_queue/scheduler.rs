@@ -49,8 +49,9 @@ const HDD_GRACE: Duration = Duration::from_millis(20);
 /// client that reads from several disks leaves longer gaps on each disk while it waits for the
 /// other disks.
 const HDD_BACKGROUND_GRACE: Duration = Duration::from_millis(250);
-/// Maximum time for which one job uses up the guaranteed share of its class. Without this limit, a
-/// long scan on a busy disk would pause its class until the other jobs of the class had timed out.
+/// Maximum pause after a job, during which its class has no guaranteed share of the disk. Without
+/// this limit, a long scan on a busy disk would pause its class until the other jobs of the class
+/// had timed out.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the fraction of a disk's time that `class` gets while higher classes need all of it.
@@ -71,9 +72,9 @@ pub(crate) enum IoSize {
     Small,
     /// The job transfers a large part of a chunk file.
     Large,
-    /// The job makes written chunk files durable. It is scheduled like a large job, but goes to the
-    /// front of its lane, so that the writers get their responses and send their next chunks while
-    /// the disk still has work.
+    /// The job makes written chunk files durable. It is scheduled like a large job, but goes ahead
+    /// of the waiting jobs of its class, so that the writers get their responses and send their
+    /// next chunks while the disk still has work.
     Commit,
 }
 

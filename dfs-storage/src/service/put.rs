@@ -24,8 +24,9 @@
 //! response move to another task. A node counts towards the quorum once it has stored all chunks of
 //! the batch.
 //!
-//! The replicas that a failed upload leaves on other nodes belong to no file. They are deleted as
-//! orphans after the next full chunk report.
+//! The replicas that a failed upload leaves on other nodes belong to no file. The leader learns of
+//! them from chunk reports, and later deletes them as orphans (see "What deletes data" in
+//! `docs/operations/safe-mode.md`).
 
 use std::{collections::BTreeSet, fmt::Write as _, slice, sync::Arc, time::Duration};
 

@@ -42,8 +42,9 @@ use crate::{engine::ChunkInfo, node::StorageNode};
 const CHARGES_MAX: u64 = 1 << 20;
 /// Minimum charge for a chunk, in bytes.
 const CHARGE_BYTES_MIN: u64 = 4096;
-/// Number of chunks per request to the leader. At least this many new charges also start a round,
-/// even if no limit is close.
+/// Number of chunks per request to the leader. A round also starts, even if no limit is close, when
+/// the number of charges to examine reaches this number plus twice the number that the last round
+/// has kept.
 const BATCH_CHUNKS: usize = 4096;
 /// Minimum pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

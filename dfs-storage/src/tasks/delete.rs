@@ -132,8 +132,8 @@ impl DeleteQueue {
         // has ended.
         let outcomes: Result<Vec<_>, _> = join_all(jobs).await.into_iter().collect();
         // Persist the deletions before they are confirmed. Otherwise a crash could bring back a
-        // chunk that the leader believes deleted, and the leader would keep that replica as an
-        // orphan whose origin it cannot explain.
+        // chunk that the leader believes deleted, and the leader would keep that replica for the
+        // whole grace period of orphans of unknown origin.
         node.volumes().persist_deletions().await;
         let (deleted, failed): (Vec<_>, Vec<_>) = outcomes?.into_iter().unzip();
         Ok((deleted.concat(), failed.concat()))

@@ -246,8 +246,8 @@ async fn delete_duplicates(node: Arc<StorageNode>, recovered_volume: Option<Uuid
 
 fn log_dedup_error(chunk: Option<ChunkId>, error: &EngineError) {
     let chunk = chunk.map(tracing::field::display);
-    // The I/O queue fails a job only at shutdown, or when its volume goes offline, which has
-    // already been logged. Neither deserves a warning.
+    // The I/O queue fails a job at shutdown, when its volume goes offline, or when the job panics.
+    // The first is expected, and the other two have already been reported.
     if matches!(error, EngineError::Queue(_)) {
         tracing::debug!(chunk, %error, "cannot delete duplicate replicas");
     } else {

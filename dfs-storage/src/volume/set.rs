@@ -264,8 +264,9 @@ impl VolumeSet {
         try_join_all(jobs).await
     }
 
-    /// Returns how many chunks each volume lists for a page of `limit` chunks. Chunk ids are spread
-    /// uniformly over the volumes, so equal shares cover about the same range of ids.
+    /// Returns how many chunks each volume lists for a page of `limit` chunks. The volume of a
+    /// chunk does not depend on its id, so on volumes with similar numbers of chunks, equal shares
+    /// cover about the same range of ids.
     fn page_share(&self, limit: usize) -> usize {
         limit.div_ceil(self.online().count().max(1))
     }

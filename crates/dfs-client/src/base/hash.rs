@@ -20,7 +20,7 @@ pub(crate) struct ChunkChecksums {
     pub(crate) sha256: [u8; 32],
     pub(crate) block_crcs: Vec<u32>,
     /// The hash that each secondary (a node to which the primary forwards the chunk) must include
-    /// in its signed acknowledgement.
+    /// in its authenticated acknowledgement.
     pub(crate) content: ContentHash,
 }
 

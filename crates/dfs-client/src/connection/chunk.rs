@@ -85,9 +85,9 @@ impl Placement {
         (target, forward)
     }
 
-    /// Returns the targets that have proved in `response`, with a signed acknowledgement, that they
-    /// have stored `puts`. The primary's report that another node has stored them does not count
-    /// without that node's acknowledgement.
+    /// Returns the targets that have proved in `response`, with an authenticated acknowledgement,
+    /// that they have stored `puts`. The primary's report that another node has stored them does
+    /// not count without that node's acknowledgement.
     fn acknowledged_nodes(
         &self,
         primary: NodeId,

@@ -44,7 +44,7 @@ impl FramedPools {
     ///
     /// A batch takes its permit before it enters the node's upload queue. Otherwise the node could
     /// admit it and set memory aside for it while it has no connection, and the batches that occupy
-    /// all connections would wait for that memory forever.
+    /// all connections would wait for that memory until the node gives up the reservation.
     pub(crate) fn batch_permits(&self) -> Arc<Semaphore> {
         self.batch_permits.clone()
     }

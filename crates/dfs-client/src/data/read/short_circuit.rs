@@ -6,7 +6,8 @@
 //!
 //! Opening a replica costs more than one small network read. The table of open replicas therefore
 //! does not evict, which would thrash under random reads of a large data set: while it is full,
-//! small reads of other chunks use the network. Entries are removed only when they are idle or old.
+//! small reads of other chunks use the network. Entries are removed when they are idle or old, or
+//! when a read of their replica has failed.
 
 use std::{
     collections::HashMap,

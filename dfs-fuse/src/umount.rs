@@ -140,8 +140,9 @@ fn wait_within(child: &mut Child, limit: Duration) -> io::Result<Option<ExitStat
     }
 }
 
-/// Calls fsync(2) on the root of a mount, which waits until all files that were closed earlier are
-/// committed.
+/// Calls fsync(2) on the root of a mount, which waits for the changes that `write_behind` has
+/// queued and for the data of failed files to reach the trash, and reports lost changes. It does
+/// not wait for a commit that has timed out and continues in the background.
 fn sync(directory: &Path) -> ExitCode {
     let shown = directory.display();
     let result = match File::open(directory) {

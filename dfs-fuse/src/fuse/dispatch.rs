@@ -153,7 +153,7 @@ impl Dispatcher {
 
     /// Calls `work`, which may borrow from the request buffer, and passes its result and `reply` to
     /// `send`. Returns `reply` unused if `work` returns `None`, or if the gate is closed for an
-    /// upgrade.
+    /// upgrade or an unmount.
     ///
     /// This path takes only microseconds, so it creates the request's span only to log an error.
     pub(super) fn try_run_now<T: RequestOutput, R>(

@@ -1,8 +1,9 @@
 //! Quiesces the mount, so that a new server process can take it over with no request in progress.
 //!
-//! Every request passes a gate. While the gate is closed, new requests wait before they have any
-//! effect, and the kernel resends them to the next server. If the takeover is abandoned, the gate
-//! reopens and the requests continue in this server.
+//! Requests pass a gate, except for lock waits and a few that never block, such as opendir. While
+//! the gate is closed, new requests wait before they have any effect, and the kernel resends them
+//! to the next server. If the takeover is abandoned, the gate reopens and the requests continue in
+//! this server.
 
 use std::{
     sync::{

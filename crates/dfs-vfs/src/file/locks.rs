@@ -39,8 +39,10 @@ pub enum LockWait {
 /// The owners whose locks must be released on close. Some may have unlocked already.
 #[derive(Debug, Default)]
 struct LockOwners {
-    /// The handle through which each owner last locked. Only the close of that handle releases the
-    /// owner's locks, because handles that it used earlier may stay open in its child processes.
+    /// The handle through which each owner last locked. A RELEASE request unlocks for the owner
+    /// only if it is for that handle, because handles that the owner used earlier may stay open in
+    /// its child processes. Record locks are also released by FLUSH, whenever their owner closes
+    /// any descriptor of the file.
     last: HashMap<LockOwnerKey, u64>,
     /// The owners of each handle, with their checkpoint entries.
     by_handle: HashMap<u64, HashMap<LockOwnerKey, CheckpointEntry>>,

@@ -11,9 +11,9 @@
 //!
 //! A *lease* from the metadata leader lets this mount cache a file's attributes. Before another
 //! mount changes the file, the leader sends a *recall*. A *private* file was created or truncated
-//! by open(2), which other mounts do not see until its first commit. Any other dirty file is
-//! *shared*, and is also committed periodically. When a file loses dirty data, its handles get a
-//! *sticky error*, which later calls on them report.
+//! by open(2), which other mounts do not see until its first commit. A file that is changed in
+//! place is *shared*, and is also committed periodically. When a file loses dirty data, its handles
+//! get a *sticky error*, which later calls on them report.
 //!
 //! [`OpenInode`] drives the state machine of `file_state` and keeps the kernel's page cache
 //! coherent with its [`ClusterFile`]. Invariants:
@@ -1589,7 +1589,7 @@ impl OpenInode {
 
     /// Invalidates the attributes in the background once the size correction has ended. A size
     /// correction is the attempt to reduce the kernel's cached size with a short READ reply.
-    /// Invalidations are skipped while it lasts, and this one makes up for them.
+    /// Invalidations of the attributes are skipped while it lasts, and this one makes up for them.
     fn finish_size_correction(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.mount.spawn(async move {

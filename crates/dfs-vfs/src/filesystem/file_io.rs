@@ -158,8 +158,8 @@ impl FileIo {
         let on_behalf_of = match offset {
             // The kernel writes a mapped page back through any writable handle, and does not say
             // which one has dirtied it. The write is rejected if it could come from a fenced
-            // handle, which was open when a lock on the file was lost. Otherwise it is accepted as
-            // long as any writer has not failed.
+            // handle, which was open when a lock on the file was lost. Otherwise it is accepted if
+            // at least one writer has not failed.
             WriteOffset::Mapped(_) if inode.has_fenced_writer() => {
                 return Err(dfs_client::Error::LockLost { ino: inode.ino() }.into());
             }

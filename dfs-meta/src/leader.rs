@@ -7,49 +7,74 @@
 //!
 //! The module `nodes` has the components that track the storage nodes:
 //!
-//! | component | state | background task |
-//! |---|---|---|
-//! | `liveness` | heartbeat times, failure reports, node usage | declares nodes suspect or dead |
-//! | `admission` | timeline conflicts, refused registrations | |
-//! | `disk_history` | positions that the disks of storage nodes have saved | commits them |
-//! | `volumes` | volume status, scrub commands | |
-//! | `chunk_reports` | full chunk reports | |
-//! | `clocks` | the clock of each node | synchronizes this node's time with the median |
+//! - `liveness` keeps the time of each node's last heartbeat, the node's space usage, and reports
+//!   that a node was unreachable. Its background task declares silent nodes suspect or dead.
+//! - `admission` detects that this leader was started from old data: it remembers the nodes that
+//!   have seen metadata changes which the leader lacks (timeline conflicts). It also remembers the
+//!   nodes whose registration was refused.
+//! - `disk_history` collects the position in the metadata's history that each node's disks have
+//!   saved. Its task commits these positions, so that a start from an old disk image is recognized.
+//! - `volumes` keeps the reported status of each volume, and the scrub commands for the nodes.
+//! - `chunk_reports` decides when each node sends a full chunk report, and tracks its progress.
+//! - `clocks` keeps the last clock reading of each node. Its task synchronizes this node's time
+//!   with the median of the readings.
 //!
 //! The module `clients` has the components that keep the state of client sessions:
 //!
-//! | component | state | background task |
-//! |---|---|---|
-//! | `sessions` | renewal times, pins | expires sessions |
-//! | `locks` | file locks | clears the marks of sessions that no longer lock |
-//! | `reservations` | names of uncommitted files, name locks | resolves proposals with an unknown outcome |
-//! | `leases` | what clients cache, recalls, changes in progress, health of logs | |
-//! | `space` | space grants, growth of the mutations in progress | |
+//! - `sessions` keeps the time of each session's last renewal, and its pins: the open files and
+//!   uncommitted uploads that garbage collection must leave alone. Its task expires the sessions
+//!   that are not renewed.
+//! - `locks` keeps the `flock` and `fcntl` locks. A session that may hold locks is marked in the
+//!   replicated state, so that the next leader waits for its report. The task clears that mark from
+//!   the sessions that no longer use locks.
+//! - `reservations` keeps the names that are reserved for new, uncommitted files, and the locks on
+//!   the names that mutations in progress may change. Its task finds out whether proposals with an
+//!   unknown outcome were applied.
+//! - `leases` tracks what each client may cache, the recalls that clients have not acknowledged,
+//!   the changes in progress, and the health of each client's write-behind log.
+//! - `space` tracks the space and quota that sessions were promised in advance (space grants), and
+//!   how much the mutations in progress may add to the usage.
 //!
 //! The module `chunks` has the components that place chunks and maintain their replicas:
 //!
-//! | component | state | background task |
-//! |---|---|---|
-//! | `placement` | bytes recently placed on each node | |
-//! | `replicas` | orphans, early losses, grace periods, replicas to verify | records, drops or deletes replicas |
-//! | `redundancy` | redundancy statistics, repair candidates, risks | scans the chunks that may need work |
-//! | `jobs` | the jobs of all planners, with their limits and backoffs | |
-//! | `repair` | scan positions | expires jobs, plans repairs |
-//! | `rebalance` | moves, placement audit | plans moves, also between storage classes |
-//! | `trim` | scan position | plans trims |
-//! | `compaction` | recently written files | plans compactions |
-//! | `stripes` | the tasks of the last survey | plans the creation, repacking and removal of stripes |
-//! | `gc` | clock skew, pinned garbage | expires trash, releases unlinked files |
+//! - `placement` chooses the nodes for new chunks, and counts the bytes that it has recently placed
+//!   on each node.
+//! - `replicas` reconciles chunk reports with commits, which arrive in either order. It remembers
+//!   the replicas that no file references yet (orphans), those that were lost before their commit,
+//!   the new chunks whose last replicas may still arrive, and the replicas to verify. Its task
+//!   records replicas in the metadata, drops lost ones, and deletes orphans.
+//! - `redundancy` keeps statistics of the live replicas, the candidates for repair, and what the
+//!   next node failure would cost. Its task computes them by scanning the chunks that may need
+//!   work.
+//! - `jobs` keeps the jobs that all planners have given to storage nodes, with the limits on these
+//!   jobs and the backoffs after failures.
+//! - `repair` plans the re-replication of under-replicated chunks, and expires the jobs that have
+//!   timed out. It remembers where its scans continue.
+//! - `rebalance` plans moves of replicas between nodes, including moves between storage classes. It
+//!   tracks the moves in progress, and the scan for chunks whose replicas share a failure domain
+//!   (the placement audit).
+//! - `trim` plans the deletion of excess replicas, and remembers where its scan continues.
+//! - `compaction` remembers the recently written files, and plans the copying of fragmented ranges
+//!   into new chunks.
+//! - `stripes` plans the creation, repacking and removal of erasure-coded stripes. It keeps the
+//!   work that its last scan of the chunk records has found.
+//! - `gc` expires trash entries, and deletes the unlinked files that are neither in the trash nor
+//!   open. It tracks clock skew, and the unlinked files that clients still have open.
 //!
 //! The remaining components are modules directly below this one:
 //!
-//! | component | state | background task |
-//! |---|---|---|
-//! | `expiry` | the position of each pass | moves old files to the trash |
-//! | `subvolumes` | blocked conversions | converts directories, reclaims deleted snapshots, runs snapshot schedules |
-//! | `events` | unproposed events | proposes them |
-//! | `security` | certificate issuer, last refreshes, session addresses | rotates capability keys, prunes expired tokens |
-//! | `load` | load of clients, directories and nodes, and its history | |
+//! - `expiry` traverses the subvolumes that have an expiry policy, and moves their old files to the
+//!   trash. It remembers how far each traversal has come.
+//! - `subvolumes` assigns the existing inodes of a directory to its new subvolume (conversion),
+//!   frees the space of deleted snapshots, and runs snapshot schedules. It remembers which
+//!   conversions are blocked.
+//! - `events` collects the leader's observations for the event log. Its task proposes them in
+//!   batches.
+//! - `security` keeps the certificate issuer, the last refresh of each credential, and the address
+//!   of each session. Its task rotates the keys that sign capabilities, and prunes expired join
+//!   tokens.
+//! - `load` keeps the current load of clients, directories and nodes, and the recent history of the
+//!   load.
 //!
 //! `nodes::heartbeat`, `nodes::registration`, `nodes::node_admin`, `nodes::classes`,
 //! `chunks::replication` and `stats` have no state; they coordinate several components for one kind

@@ -147,7 +147,7 @@ impl WriterProgress {
 }
 
 /// The sending side of the thread. Dropping it waits until the queued requests are written and
-/// flushed, even if there was no `Close`.
+/// flushed, or have failed, even if there was no `Close`.
 pub(crate) struct WalWriter {
     /// Declared, and therefore dropped, before `thread`: the thread only exits once the queue is
     /// closed, so joining it first would hang.
@@ -240,7 +240,11 @@ struct WriterThread {
     /// The extent of the log, including buffered records.
     watermark: DurableWatermark,
     progress: Arc<WriterProgress>,
-    /// Set after a failure. From then on, all requests fail, because the state on disk is unknown.
+    /// Set after a failure. From then on, all requests fail and nothing is flushed, because the
+    /// state on disk is unknown. A failed sync may have lost records. If a later flush sealed that
+    /// segment, the next start would take the gap for corruption instead of a torn tail. A later
+    /// flush could also write a truncation for which the watermark could not be lowered, and the
+    /// next start would reject the log as too short.
     failure: Option<String>,
 }
 
@@ -259,7 +263,9 @@ impl WriterThread {
                 size_updated_at = Instant::now();
             }
         }
-        if let Err(error) = self.wal.flush() {
+        if self.failure.is_none()
+            && let Err(error) = self.wal.flush()
+        {
             tracing::error!(%error, "the last flush of the log failed");
         }
     }
@@ -268,7 +274,7 @@ impl WriterThread {
     fn write_batch(&mut self, first: WriteRequest, requests: &Receiver<WriteRequest>) -> bool {
         let mut completions = Vec::new();
         let mut open = true;
-        let mut result = Ok(());
+        let mut result = self.check_failure();
         for request in std::iter::once(first)
             .chain(requests.try_iter())
             .take(FLUSH_REQUESTS_MAX)
@@ -285,12 +291,7 @@ impl WriterThread {
         if has_appends {
             failpoint::hit(Failpoint::LogFlushed);
         }
-        // After a failure, the extent of the log is unknown.
-        let result = if self.failure.is_none() {
-            result.and_then(|()| self.watermark_file.set(self.watermark))
-        } else {
-            result
-        };
+        let result = result.and_then(|()| self.watermark_file.set(self.watermark));
         self.complete(result, completions);
         open
     }
@@ -342,6 +343,14 @@ impl WriterThread {
         }
     }
 
+    /// Returns the error of the first batch that failed, if any has.
+    fn check_failure(&self) -> io::Result<()> {
+        match &self.failure {
+            Some(reason) => Err(io::Error::other(reason.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn put_committed(&self, committed: Option<LogId>) {
         if let Some(committed) = committed {
             self.wal.put_committed(committed);
@@ -355,10 +364,7 @@ impl WriterThread {
         }
         self.progress.record_completed(completions.len());
         for completion in completions {
-            let result = match &self.failure {
-                Some(reason) => Err(io::Error::other(reason.clone())),
-                None => Ok(()),
-            };
+            let result = self.check_failure();
             match completion {
                 Completion::Append { next, callback } => {
                     if result.is_ok() {
@@ -378,5 +384,38 @@ impl WriterThread {
         self.progress
             .size_bytes
             .store(self.wal.size_bytes(), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::SEGMENT_BYTES;
+
+    #[test]
+    fn nothing_is_flushed_after_a_failure() {
+        let dir = tempfile::tempdir().unwrap();
+        let (wal, _) = Wal::open(dir.path(), SEGMENT_BYTES).unwrap();
+        let writer = WriterThread {
+            wal: Arc::new(wal),
+            watermark_file: WatermarkFile::open(dir.path()).unwrap(),
+            watermark: DurableWatermark::default(),
+            progress: Arc::default(),
+            failure: Some("a sync has failed".to_owned()),
+        };
+        let (queue, requests) = sync_channel(1);
+        let (done, mut completion) = oneshot::channel();
+        let request = WriteRequest::Vote {
+            vote: Vote::new(1, 1),
+            committed: None,
+            done,
+        };
+        assert!(queue.send(request).is_ok());
+        drop(queue);
+        writer.run(&requests);
+
+        assert!(completion.try_recv().unwrap().is_err());
+        let (_, contents) = Wal::open(dir.path(), SEGMENT_BYTES).unwrap();
+        assert_eq!(contents.hard_state.vote, None);
     }
 }

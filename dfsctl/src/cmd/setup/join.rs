@@ -101,7 +101,7 @@ pub(in crate::cmd) fn run(context: &Context, args: &JoinArgs) -> Result<(), CliE
     }
     prepare_file(&file)?;
     if is_checked {
-        check_same_authority(&file, &token, &file)?;
+        check_same_authority(&file, &token, "the credentials", &file)?;
         check_joining(context, &token, None, NetworkCheck::Outgoing)?;
     }
     let credentials = exchange(context, &token, &name, &file)?.credentials;
@@ -182,7 +182,7 @@ fn join_server(
     if !args.node.force {
         check_replaceable(&file, role)?;
         if let Some(dir) = config.used_data_dir() {
-            check_same_authority(&file, token, &dir)?;
+            check_same_authority(&file, token, "the data", &dir)?;
         }
     }
     machine.create_state_dir()?;
@@ -383,15 +383,24 @@ fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliErro
     ))
 }
 
-/// Keeps the credentials that go with the data in `data_dir` from being replaced by mistake.
-/// Without a usable file there is nothing to lose, and the server itself checks the cluster id.
-fn check_same_authority(file: &Path, token: &JoinToken, data_dir: &Path) -> Result<(), CliError> {
+/// Refuses to replace the credentials in `file` with those of another cluster. The error names
+/// `contents` in `location` as what belongs to the old cluster: the data in a server's data
+/// directory, or the credentials in the file of a client or a gateway.
+///
+/// Without a usable file there is nothing to lose, and a server checks the cluster id of its data
+/// itself.
+fn check_same_authority(
+    file: &Path,
+    token: &JoinToken,
+    contents: &str,
+    location: &Path,
+) -> Result<(), CliError> {
     if trusts_authority(file, token) != Some(false) {
         return Ok(());
     }
     Err(CliError::already_exists(format!(
-        "cannot join: the token is from another cluster than the data in {}",
-        data_dir.display()
+        "cannot join: the token is from another cluster than {contents} in {}",
+        location.display()
     ))
     .hint(
         "if it is the same cluster and its certificate authority was rotated while this node was \

@@ -882,7 +882,7 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::NoWriteQuorum,
             CLUSTER,
             format!(
-                "writes fail: {nodes_are} alive and in service, but the write quorum is {}",
+                "writes fail: {nodes_are} able to accept new chunks, but the write quorum is {}",
                 settings.write_quorum
             ),
             missing_nodes_next_step(status, settings.write_quorum),
@@ -892,7 +892,7 @@ fn check_writes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::TooFewStorageNodes,
             CLUSTER,
             format!(
-                "only {nodes_are} alive, so new chunks cannot have {} replicas",
+                "only {nodes_are} able to accept new chunks, so these cannot have {} replicas",
                 settings.replication
             ),
             missing_nodes_next_step(status, settings.replication),

@@ -30,7 +30,7 @@ pub(super) const NAME: &str = "MARK";
 /// Size of the file in bytes. It fits in one sector, so writes are atomic.
 const SIZE: usize = 64;
 
-/// The extent of the flushed log.
+/// How far the flushed log reaches, and its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DurableWatermark {
     /// One more than the index of the last entry; 0 if there was none.

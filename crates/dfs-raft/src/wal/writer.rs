@@ -30,8 +30,9 @@ use crate::raft_types::{LogId, TypeConfig, Vote};
 const FLUSH_REQUESTS_MAX: usize = 1024;
 /// Capacity of the queue.
 const QUEUE_MAX: usize = 1024;
-/// Number of pending requests at which the leader stops proposing. A follower's requests are
-/// bounded by the replication window.
+/// Number of pending requests at which the leader stops proposing. A follower needs no such limit,
+/// because the leader sends it only a few append requests before it waits for an acknowledgement
+/// (see `WINDOW` in the module `append_stream`).
 const BACKPRESSURE_REQUESTS: usize = 256;
 /// How often the size on disk is recomputed.
 const SIZE_INTERVAL: Duration = Duration::from_secs(10);
@@ -100,7 +101,9 @@ impl WriterProgress {
         self.flushed_next.load(Ordering::Acquire)
     }
 
-    /// Records that the entries from `since` on were discarded.
+    /// Records that the entries from `since` on were discarded. Call it only after the `Truncate`
+    /// request has completed. Requests complete in order, so no earlier append can then raise
+    /// `flushed_next` again.
     pub(crate) fn record_truncated(&self, since: u64) {
         self.flushed_next.fetch_min(since, Ordering::AcqRel);
     }
@@ -237,7 +240,8 @@ enum Completion {
 struct WriterThread {
     wal: Arc<Wal>,
     watermark_file: WatermarkFile,
-    /// The extent of the log, including buffered records.
+    /// The end of the log and the vote, including buffered records. It is written to
+    /// `watermark_file` after each flush.
     watermark: DurableWatermark,
     progress: Arc<WriterProgress>,
     /// Set after a failure. From then on, all requests fail and nothing is flushed, because the

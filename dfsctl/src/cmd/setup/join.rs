@@ -208,9 +208,10 @@ fn join_server(
         raft_id,
     } = exchange(context, token, &name, &file)?;
     if cluster.is_none() {
-        context
-            .out
-            .warn("the cluster runs an older release, so names and ports were not checked");
+        context.out.warn(
+            "the cluster runs an older release, so it was not checked whether this node's name and \
+             address are unused, its clock is right, and it can exchange connections with the servers",
+        );
     }
     if let Some(raft_id) = raft_id.filter(|_| !had_data) {
         config.set(
@@ -284,7 +285,8 @@ fn write_quorum_note(status: &ClusterStatusResponse) -> Option<String> {
 }
 
 /// Refuses options that differ from the configuration of a node that has data. The configuration of
-/// such a node is never changed.
+/// such a node is never changed. `--class` is not compared, because another class selects another
+/// storage node on this machine (see `SiblingNodes::select`).
 fn check_unchanged(
     machine: &Machine,
     args: &JoinArgs,
@@ -378,8 +380,9 @@ fn check_one_cluster(machine: &Machine, token: &JoinToken) -> Result<(), CliErro
         file.display()
     ))
     .hint(
-        "`dfsctl init` is for the first machine only; to leave the other cluster, run `dfsctl reset`; \
-         to use both, or if the certificate authority was rotated while this machine was off, add --force",
+        "if `dfsctl init` was run here, it has created a separate cluster (it is for the first \
+         machine only); to leave the other cluster, run `dfsctl reset`; to use both, or if the \
+         certificate authority was rotated while this machine was off, add --force",
     ))
 }
 

@@ -1,11 +1,17 @@
 //! Decides when to write a Raft snapshot and how far to purge the log. openraft does neither on its
 //! own.
 //!
-//! Every node keeps the last [`RaftSettings::log_retain_entries`] entries before its snapshot. The
-//! leader also keeps the entries that a follower still needs, within the limits of [`LogRetention`]
-//! and a share of the free disk space. This matters most during a snapshot transfer: if the entries
-//! after that snapshot were purged meanwhile, the follower would need a second snapshot as soon as
-//! it has installed the first, and under constant load it would never catch up.
+//! A node normally keeps the last [`RaftSettings::log_retain_entries`] entries before its snapshot.
+//! It purges those too if the log is larger than `log_bytes_max`.
+//!
+//! The leader also keeps the entries that a follower still needs, within the limits of
+//! [`LogRetention`] and a share of the free disk space. This matters most while it sends the
+//! follower a Raft snapshot: if the entries after that snapshot were purged meanwhile, the follower
+//! would need a second snapshot as soon as it has installed the first, and under constant load it
+//! would never catch up.
+//!
+//! An entry that cannot be read from disk overrides these rules. As soon as a snapshot covers the
+//! entry, the log is purged up to that snapshot.
 //!
 //! [`RaftSettings::log_retain_entries`]: crate::raft::settings::RaftSettings::log_retain_entries
 //! [`LogRetention`]: crate::raft::settings::LogRetention
@@ -29,13 +35,15 @@ use crate::{
     wal::LogStore,
 };
 
-/// Number of entries purged at once, because each purge writes a WAL record.
+/// Minimum number of entries in a purge, because each purge writes a WAL record. A purge may be
+/// smaller if it reaches the snapshot, or if `log_retain_entries` is smaller.
 const PURGE_BATCH: u64 = 256;
 /// Memory that each entry takes in the indexes of the WAL, in bytes.
 pub(crate) const ENTRY_MEMORY_BYTES: u64 = 160;
 /// The entries that the leader keeps for lagging followers may take 1/N of the disk space that
-/// would be free without the log. The rest is left to the store, whose file grows during a snapshot
-/// transfer because the pages of the snapshot cannot be reused.
+/// would be free without the log. The rest is left to the store. A Raft snapshot is not a separate
+/// file, but a read transaction on the store's copy-on-write database. While the leader sends the
+/// snapshot, the database cannot reuse the pages that later checkpoints replace, so its file grows.
 const DISK_SHARE_DIVISOR: u64 = 4;
 /// How long a measurement of the free disk space is used.
 const DISK_MEASUREMENT_TTL: Duration = Duration::from_secs(1);
@@ -169,6 +177,8 @@ impl LogCompactor {
         let released = self.log.purged_index().max(self.log.released_index());
         let purged = released.unwrap_or(0);
         let followers = self.waiting_followers(progress, purged);
+        // An unreadable entry cannot be replicated, so a follower that needs it is stuck. openraft
+        // sends that follower a snapshot instead only once the entry has been purged.
         if let Some(unreadable) = self.log.unreadable_index()
             && released < Some(unreadable)
             && snapshot >= unreadable.max(1)
@@ -199,9 +209,12 @@ impl LogCompactor {
         Some(index)
     }
 
-    /// Returns the followers that can still catch up from the log, which starts after `purged`, and
-    /// that have not been silent for too long. For a follower that has caught up, resets the count
-    /// of log overruns, which are purges of entries that the follower still needed.
+    /// Returns the followers for which the leader should keep its log, which starts after `purged`.
+    /// A follower that is being sent a snapshot counts if the log still has all the entries that it
+    /// needs afterwards. Any other follower counts unless it has been silent for `silence_max`.
+    ///
+    /// For a follower that has caught up, resets the count of log overruns, which are purges of
+    /// entries that the follower still needed.
     fn waiting_followers(&mut self, progress: &LogProgress, purged: u64) -> Vec<WaitingFollower> {
         let mut followers = Vec::new();
         let Some(members) = &progress.matched else {

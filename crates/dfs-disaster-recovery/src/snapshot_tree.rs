@@ -58,7 +58,9 @@ impl SnapshotFiles for SnapshotTree<'_> {
             Err(error) => return Err(error.into()),
         };
         if data.len() != length as usize {
-            let reason = "a file is shorter than in the copy; for a backup, run `dfsctl backup create --full`";
+            let reason = "cannot resend data that the backup or mirror lacks: its file is shorter in \
+                          the snapshot than the backup or mirror has recorded; for a backup, run \
+                          `dfsctl backup create --full`";
             return Err(failure(ErrorCode::Corrupt, reason).into());
         }
         Ok(Some(data.into()))

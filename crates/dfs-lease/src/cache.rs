@@ -126,7 +126,8 @@ enum LayoutState<L> {
     },
 }
 
-/// One generation of an inode.
+/// An inode at one value of `Attr::generation`, the counter that every change to the inode
+/// increments.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct InodeVersion<L> {
     attr: Attr,
@@ -825,6 +826,9 @@ impl<L> CacheTable<L> {
     /// Hides the targets of this client's own change until [`Self::end_change`]. Other clients can
     /// see the change before its response arrives here, so the cached state may be stale in the
     /// meantime.
+    ///
+    /// A `Target::Permissions` must come with the `Target::Inode` of the same directory. Only that
+    /// target keeps the response to a concurrent read from storing the old permissions again.
     pub fn begin_change(&mut self, targets: &[Target]) {
         for target in targets {
             *self.changing.entry(target.clone()).or_default() += 1;
@@ -875,8 +879,8 @@ impl<L> CacheTable<L> {
         }
     }
 
-    /// Stores attributes from the response to an own change that was sent at `stamp`. Concurrent
-    /// responses are ordered by their generation.
+    /// Stores attributes from the response to an own change that was sent at `stamp`. Of concurrent
+    /// responses, the one with the higher change counter (`Attr::generation`) wins.
     pub fn replace_attr(&mut self, attr: Attr, key: LeaseKey, stamp: CacheStamp) {
         let ino = attr.ino;
         self.record(ino, |_, _| ());
@@ -914,10 +918,11 @@ impl<L> CacheTable<L> {
         previous
     }
 
-    /// Called when the removal of `name` from `dir` could not be logged. Returns the directories to
-    /// claim, which means to request exclusive leases on: those that this removal needs, and those
-    /// that a recursive removal visits next, which are the subdirectories of `dir` and of its
-    /// ancestors.
+    /// Called when the removal of `name` from `dir` could not be logged. Returns the directories on
+    /// which to request exclusive leases: those that this removal needs, and those that a recursive
+    /// removal visits next, which are the subdirectories of `dir` and of its ancestors. The request
+    /// is said to *claim* them, because each exclusive lease comes with the directory's fencing
+    /// token, its `DirectoryClaim`.
     ///
     /// Returns `None` unless the client already has `dir` or an ancestor leased for write-behind.
     /// Each subdirectory triggers at most one request. A directory that the leader refuses to lease
@@ -1116,8 +1121,11 @@ impl<L> CacheTable<L> {
     }
 
     /// Returns how many consecutive levels of directories, from `dir` upwards, this client has
-    /// created by logged changes. The count is 0 once `dir` has been evicted. Its exclusive lease
-    /// is then gone too, and only the leader can grant a new one.
+    /// created by logged changes. The client does not know their depth, so it logs no further
+    /// `mkdir` at `LOGGED_LEVELS_MAX` levels, and lets the leader check the limit on the depth.
+    ///
+    /// The count is 0 once `dir` has been evicted. That cannot defeat the limit: the exclusive
+    /// lease on `dir` is then gone too, so the next `mkdir` in it goes to the leader.
     #[must_use]
     pub fn logged_levels(&self, dir: InodeId) -> usize {
         let directory = self

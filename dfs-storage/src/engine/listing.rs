@@ -29,12 +29,14 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for all attempts to list one directory. A bad sector can take seconds per read, and a
 /// volume is taken offline as hung if an operation makes no progress for minutes.
 const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of unreadable directories that one listing may skip.
+/// Maximum number of unreadable directories that one `DirLister` may skip. Each call of `ids` has
+/// its own lister, so a full chunk report, which takes many calls, may skip more in total.
 const UNREADABLE_MAX: usize = 2;
 /// Maximum number of permission errors per page. More than this indicates a problem with the whole
 /// volume.
 const PERMISSION_ERRORS_MAX: usize = 16;
-/// Attempts before a footer counts as unreadable.
+/// Attempts to open a chunk file and read its footer, the description of the chunk at the end of
+/// the file, before an I/O error counts as permanent.
 const OPEN_ATTEMPTS: usize = 4;
 
 /// Counts the progress of opening volumes in this process, such as each directory that was scanned
@@ -68,8 +70,9 @@ pub(super) fn page(
         }
         opened
     };
-    // Damaged chunks do not count against the limit, because the next page starts after the last
-    // valid chunk.
+    // Damaged chunks do not count against the limit. The caller starts the next page after the last
+    // entry of `page.chunks`, which has only the valid chunks. A page that was filled with damaged
+    // chunks would give it no position from which to continue.
     while !page.last && page.chunks.len() < limit {
         let remaining = limit - page.chunks.len();
         let ids = ids(root, after, remaining)?;

@@ -145,7 +145,8 @@ async fn serve_queued(
     let hand_over = async move {
         let admitted = QueueUploadResponse { admitted: true };
         if responses.send_message(&admitted).await.is_ok() {
-            // The client need not wait for the end of the stream.
+            // The client drops the stream as soon as it has read `admitted`, so `finish` may fail
+            // although the upload is about to arrive. Keep the reservation in either case.
             let _ = responses.finish().await;
             reservation.wait_until_claimed().await;
         }
@@ -288,6 +289,8 @@ impl<'a> BatchUpload<'a> {
         let slot = requester.admit(writes.node())?;
         validate::batch_size(slice::from_ref(&request), data_bytes)?;
         let checked = CheckedUpload::new(writes, requester, "PutBatch", &request)?;
+        // Unlike a streamed chunk, a small chunk of a background job takes memory from the upload
+        // budget too. These permits are all that limits the queue of the group commit.
         let memory = Arc::new(checked.acquire_memory(writes.node(), requester).await?);
         Ok(Self {
             writes,
@@ -621,7 +624,8 @@ impl PrimaryUpload {
     }
 }
 
-/// Sends each batch to every consumer's queue until the stream ends.
+/// Sends each piece of the chunk that arrives (a `Batch`, unrelated to `PutBatch`) to every
+/// consumer's queue, until the stream ends.
 async fn fan_out(
     mut receiver: ChunkReceiver<'_>,
     queues: Vec<mpsc::Sender<Batch>>,

@@ -6,7 +6,9 @@
 //! ```
 //!
 //! The HMAC covers the expiry, the credential and the [`Grant`], so a capability is useless to
-//! anyone else. Metadata and storage nodes share the keys.
+//! anyone else. Metadata and storage nodes share the secrets that sign capabilities. Each key also
+//! has a secret for acknowledging uploads, which differs from one storage node to the next (see
+//! `CapabilityKeys::own_acknowledgement_key`).
 
 use bytes::Bytes;
 use dfs_proto::{status::RpcError, v1};
@@ -31,7 +33,8 @@ pub enum Grant<'a> {
         node: NodeId,
         /// Its `host:port`.
         address: &'a str,
-        /// The limit that the node enforces on the size of the new chunks until they are committed.
+        /// The limit on the total size of the chunks that the clients of one subvolume have stored
+        /// on the node and not committed yet.
         limit: Option<v1::UploadLimit>,
     },
 }
@@ -152,7 +155,13 @@ impl CapabilityKeys {
         Some(AcknowledgementKey::new(&secret, capability))
     }
 
-    /// On a storage node, returns its own result of [`Self::acknowledgement_key_of`].
+    /// On a storage node, returns the key with which this node acknowledges uploads under
+    /// `capability`. Returns `None` if the capability is absent or its key is unknown.
+    ///
+    /// This is the key that [`Self::acknowledgement_key_of`] computes for this node on a metadata
+    /// node. Only metadata nodes have the root secret. In the trust bundle of a storage node,
+    /// `acknowledgement_secret` has been replaced by the secret derived for that node's name, so
+    /// one storage node cannot forge the acknowledgements of another.
     #[must_use]
     pub fn own_acknowledgement_key(&self, capability: Capability) -> Option<AcknowledgementKey> {
         let (source, _) = self.key_of(capability)?;

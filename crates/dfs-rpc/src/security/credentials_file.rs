@@ -85,7 +85,7 @@ fn read_advice(error: &io::Error) -> &'static str {
 pub(crate) struct CredentialsFile {
     /// PKCS #8, DER.
     pub(crate) private_key: Vec<u8>,
-    /// X.509, DER: one per authority.
+    /// The holder's own certificates (X.509, DER), one signed by each certificate authority.
     pub(crate) certificates: Vec<Bytes>,
     pub(crate) bundle: v1::TrustBundle,
     pub(crate) meta_addresses: Vec<String>,
@@ -145,7 +145,8 @@ impl CredentialsFile {
     }
 
     /// Replaces the file atomically and durably. A new file gets mode 0600. An existing one keeps
-    /// its owner and the rights of its group, but others lose theirs.
+    /// its owner and the rights of its group, but others lose theirs. Only its owner and root can
+    /// therefore replace it: any other user may not give the new file to that owner.
     pub(super) fn write(&self, path: &Path) -> Result<(), CredentialsError> {
         // A symbolic link must keep pointing to the current credentials.
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());

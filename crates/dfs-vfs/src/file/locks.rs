@@ -1,9 +1,9 @@
 //! flock(2) and fcntl(2) locks, coordinated across mounts by the metadata leader.
 //!
 //! The kernel forwards every lock request and keeps no lock state itself. An owner's locks on a
-//! file are released when the handle through which it last locked is closed, including at process
-//! exit. Record locks are also released when their owner closes any descriptor of the file (FLUSH),
-//! as POSIX requires.
+//! file are released when the last descriptor of the handle through which it last locked is closed
+//! (RELEASE), including at process exit. Record locks are also released when their owner closes any
+//! descriptor of the file (FLUSH), as POSIX requires.
 
 use std::{
     collections::HashMap,
@@ -39,10 +39,12 @@ pub enum LockWait {
 /// The owners whose locks must be released on close. Some may have unlocked already.
 #[derive(Debug, Default)]
 struct LockOwners {
-    /// The handle through which each owner last locked. A RELEASE request unlocks for the owner
-    /// only if it is for that handle, because handles that the owner used earlier may stay open in
-    /// its child processes. Record locks are also released by FLUSH, whenever their owner closes
-    /// any descriptor of the file.
+    /// The handle through which each owner last locked. A RELEASE request, which the kernel sends
+    /// when the last descriptor of a handle is closed, releases the owner's locks only if it is for
+    /// this handle. A handle that the owner used earlier may stay open in a child process. Its
+    /// RELEASE would otherwise drop the locks that the owner has taken since through another
+    /// handle. Record locks are also released by FLUSH, whenever their owner closes any descriptor
+    /// of the file.
     last: HashMap<LockOwnerKey, u64>,
     /// The owners of each handle, with their checkpoint entries.
     by_handle: HashMap<u64, HashMap<LockOwnerKey, CheckpointEntry>>,

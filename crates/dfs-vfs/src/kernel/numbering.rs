@@ -13,8 +13,9 @@ pub struct InodeNumbering {
     root: InodeId,
 }
 
-/// The number of different aliases that a directory can have. An alias is numbered in the bits that
-/// hold the snapshot slot in the id of a snapshot's inode.
+/// The number of different aliases that a directory can have. It gets one for each parent in which
+/// it needs an alias, chosen by a hash. An alias is numbered in the bits from `ALIAS_SHIFT` up,
+/// which in the id of a snapshot's inode identify the snapshot (see `SnapshotId::slot`).
 const ALIASES: u64 = SnapshotId::SLOTS as u64 - 1;
 const ALIAS_SHIFT: u32 = 48;
 
@@ -24,9 +25,15 @@ impl InodeNumbering {
         dir.0 | (hash % ALIASES + 1) << ALIAS_SHIFT
     }
 
-    /// Whether `node` is an alias: a second node id of a directory, which the kernel was given
-    /// because it could not move the directory's dentry. The kernel must not be allowed to cache
-    /// the attributes of an alias or the names in it.
+    /// Whether `node` is an alias: a second node id of a directory.
+    ///
+    /// When another mount has renamed a directory into a new parent, the next lookup there makes
+    /// the kernel move the directory's only dentry. That fails with ESTALE if one of the locks for
+    /// the move is held. The repeated lookup then gets an alias, which the kernel takes for a new
+    /// inode and gives a new dentry. The module `directory_nodes` has the details.
+    ///
+    /// The kernel must not be allowed to cache the attributes of an alias or the names in it,
+    /// because recalls invalidate only real node ids.
     #[must_use]
     pub fn is_alias(node: u64) -> bool {
         !InodeId(node).is_snapshot() && node >> ALIAS_SHIFT != 0

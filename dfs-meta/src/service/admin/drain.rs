@@ -1,4 +1,5 @@
-//! Node administration (drain, maintenance, removal) and rebalancing.
+//! Node administration (drain, maintenance, removal, and accepting a node whose disks were restored
+//! from an old image) and rebalancing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -80,7 +81,9 @@ fn describe_change(change: NodeChange, node: &str) -> String {
             )
         }
         NodeChange::EndMaintenance => format!("ended the maintenance of {node}"),
-        NodeChange::Accept => format!("accepted old disks for {node}"),
+        NodeChange::Accept => {
+            format!("allowed {node} to register although its disks may be an outdated image")
+        }
         NodeChange::Remove { force: false } => format!("removed the storage node {node}"),
         NodeChange::Remove { force: true } => format!("removed the storage node {node} by force"),
     }

@@ -37,11 +37,13 @@ pub struct ClassStatus {
     pub capacity_bytes: u64,
     /// Chunks that belong on the class, and still have a replica on another.
     pub incoming: v1::ChunkTotals,
-    /// Chunks that cannot be read without the class; `null` while they are not counted.
+    /// Chunks that could not be read if all nodes of the class failed; `null` while they are not
+    /// counted.
     pub lost_on_failure: Option<v1::ChunkTotals>,
-    /// The subvolumes with the most bytes of these. `/` also stands for the files outside of any.
+    /// The subvolumes with the most bytes in `lost_on_failure`. `/` also stands for the files that
+    /// are in no subvolume.
     pub dependents: Vec<NameField>,
-    /// Number of further subvolumes.
+    /// Number of subvolumes with such chunks that `dependents` leaves out.
     pub more_dependents: u64,
     /// Why its nodes cannot take the chunks that a policy assigns to them; `null` if they can.
     pub problem: Option<String>,

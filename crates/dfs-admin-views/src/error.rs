@@ -139,7 +139,7 @@ impl From<TransferError> for CliError {
                 // This is not reported as a denial. A denial would be explained with the
                 // credentials of this command, but the rejected credential is the mirror's.
                 Self::local("the target has revoked the credential of the mirror, or it has expired").hint(
-                    "if the target was promoted, `dfsctl mirror reverse` fails back; otherwise run `dfsctl mirror create` with a new token",
+                    "if the target was promoted, `dfsctl mirror reverse` makes this cluster its mirror; otherwise run `dfsctl mirror create` with a new token",
                 )
             }
             TransferError::Target(ref cause) => Self::from_code(cause.code(), &error),

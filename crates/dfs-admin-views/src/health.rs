@@ -28,8 +28,8 @@ use crate::{
     subvolume::SubvolumeView,
 };
 
-/// Percentage of free space or inodes below which a disk is low. The rest is needed for repairs
-/// after the loss of another node.
+/// Percentage of free space or inodes below which a disk is low. This last part of each disk is
+/// needed for the replicas that repair creates after the loss of another node.
 const LOW_PERCENT: u64 = 10;
 /// A file system with this many free bytes is not low, however large it is.
 pub const AMPLE_FREE_BYTES: u64 = 5 << 30;
@@ -66,9 +66,10 @@ const CLUSTER: &str = "cluster";
 pub enum HealthLevel {
     /// No check fails.
     Ok,
-    /// The cluster serves all requests, but needs attention.
+    /// The cluster needs attention, but in general serves requests. Some warnings mean that changes
+    /// wait for a while, or that a single client is refused.
     Warn,
-    /// Requests fail, or one more failure loses data.
+    /// Requests fail or are about to, or one more failure loses data.
     Err,
 }
 
@@ -113,7 +114,7 @@ pub enum CheckCode {
     MetadataDiskInodesLow,
     /// The round trip to a metadata node is close to the limit of the Raft timeouts.
     RaftLatencyHigh,
-    /// The clock of a node differs from the leader's.
+    /// The clock of a node differs from the median of the clocks of the metadata and storage nodes.
     ClockSkew,
     /// Chunks have fewer replicas than the replication factor.
     ChunksUnderReplicated,
@@ -125,10 +126,12 @@ pub enum CheckCode {
     ErasurePolicyUnmet,
     /// The nodes of a storage class cannot take the chunks that a policy assigns to them.
     StorageClassUnmet,
-    /// The data that waits for a move to its class or to an emptier node does not shrink.
+    /// The amount of data that waits for a move to its storage class or to an emptier node does not
+    /// shrink.
     MovesStalled,
-    /// Moved or cloned files have less redundancy than their directory's policy, or cannot be
-    /// copied to it.
+    /// The data of moved or cloned files has yet to be rewritten under the policy of their new
+    /// directory, and either may have less redundancy than that policy asks for, or cannot be
+    /// rewritten at present.
     FilesOffPolicy,
     /// Chunks of deleted files that a snapshot may contain are under-replicated or missing.
     SnapshotDataAtRisk,
@@ -144,9 +147,11 @@ pub enum CheckCode {
     StorageNodeRefused,
     /// Storage nodes have not sent a heartbeat to this leader yet.
     StorageNodesUnreported,
-    /// The leader has just started, and does not know yet whether its metadata is current.
+    /// The leader has just started, and the storage nodes have not confirmed yet that it has all
+    /// the metadata that they have seen. Changes wait until then.
     HistoryUnconfirmed,
-    /// Two storage nodes have derived different chunks from the same data.
+    /// Two storage nodes have computed the same parity chunk or compacted chunk, in order to check
+    /// each other, and their results differ.
     DerivationMismatch,
     /// A storage node has seen metadata that the leader lacks.
     TimelineConflict,
@@ -170,7 +175,8 @@ pub enum CheckCode {
     DiskSlow,
     /// An administrator has paused the scrub of a disk.
     ScrubPaused,
-    /// Metadata backups have stopped, and the hold of the last one is ending.
+    /// Metadata backups have stopped, and the cluster will soon stop keeping the chunks that they
+    /// refer to, or has done so.
     BackupOverdue,
     /// The last complete snapshot of a mirror or of a scheduled backup is much older than its
     /// interval.
@@ -194,9 +200,10 @@ pub enum CheckCode {
     LeaseLimitReached,
     /// A metadata or storage node has been refusing connections for a long time.
     ConnectionLimitReached,
-    /// A metadata restore has not been finished.
+    /// The metadata was restored, and garbage collection waits for `dfsctl meta restore-finish`.
     RestoreUnfinished,
-    /// Expiry waits for a confirmation, after a promotion or a restore.
+    /// The deletion of old files by a policy (expiry) waits for an administrator's confirmation,
+    /// after the promotion of a mirror or a restore of the metadata.
     ExpirySuspended,
     /// The certificate of a node or of a client with a session is not being renewed.
     CertificateExpiring,
@@ -404,7 +411,7 @@ pub fn has_quorum(members: &[MetaMember]) -> bool {
 
 /// The two ways to end a timeline conflict.
 pub const TIMELINE_CONFLICT_REMEDIES: [&str; 2] = [
-    "if the current metadata still exists, stop these metadata nodes and start them with it",
+    "if the newer metadata still exists, stop the metadata nodes and start them with it",
     "if it is lost, run `dfsctl safe-mode leave --accept-loss` to give up the later changes",
 ];
 
@@ -477,7 +484,7 @@ fn check_admission(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::DerivationMismatch,
             name,
             format!("{name} {evidence}, so the result was discarded"),
-            "check both for faulty memory or a compromise, and drain and remove the faulty one",
+            "check both nodes for faulty memory or a break-in, and drain and remove the faulty one",
         );
     }
 }
@@ -545,8 +552,8 @@ fn check_raft_group(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 CheckCode::MetadataNodeLagging,
                 name,
                 format!(
-                    "{name} cannot catch up: the log that it needs has exceeded the leader's share \
-                     of memory or free disk space {} times",
+                    "{name} cannot catch up: the log that it needs has exceeded the memory or disk \
+                     space that the leader allows for lagging followers {} times",
                     member.log_overruns
                 ),
                 format!(
@@ -786,8 +793,10 @@ fn check_deleted_chunks(checks: &mut CheckList, status: &ClusterStatusResponse) 
         (
             chunks.missing,
             "no live replica",
-            "bring the failed storage nodes back online; if they are lost, run `dfsctl trash empty`, after \
-             which `CHUNKS_MISSING` shows whether a snapshot is damaged",
+            "bring the failed storage nodes back online; if they are lost, wait for the trash to \
+             expire, or run `dfsctl trash empty`, which cannot be undone: these chunks count as \
+             trash until garbage collection has deleted their files, and only then does \
+             `CHUNKS_MISSING` report those that a snapshot needs",
         )
     } else if chunks.under_replicated > 0 {
         (
@@ -823,7 +832,8 @@ fn check_classes(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::StorageClassUnmet,
             name,
             format!(
-                "{problem}; its chunks go to other classes meanwhile, and {} depends on {name} alone",
+                "{problem}; its chunks go to other classes meanwhile, and {} would be lost if all \
+                 nodes of the class {name} failed",
                 dependent.as_deref().unwrap_or(otherwise)
             ),
             format!(
@@ -949,14 +959,15 @@ fn check_garbage_collection(checks: &mut CheckList, status: &ClusterStatusRespon
                 describe_restored_state(restored.as_of_ns),
                 pluralize(restored.orphan_chunks, "orphan replica")
             ),
-            "check the files, then run `dfsctl meta restore-finish`",
+            "check that the restored files are as expected, then run `dfsctl meta restore-finish`",
         );
     }
 }
 
 /// Checks the age of the last metadata backup. A backup has a *hold*, the time for which the
-/// cluster keeps the chunks that the backup refers to. The next backup is overdue after two thirds
-/// of the hold, which leaves the administrator time to react.
+/// cluster keeps the chunks that the backup refers to. `hold_s` is the hold of the last backup, or
+/// what then remained of an earlier backup's hold if that is longer. The next backup is overdue
+/// after two thirds of that time, which leaves the administrator time to react.
 fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
     let Some(last) = status.last_backup else {
         return;
@@ -967,7 +978,8 @@ fn check_backups(checks: &mut CheckList, status: &ClusterStatusResponse) {
             CheckCode::BackupOverdue,
             CLUSTER,
             format!(
-                "the last metadata backup was taken at {} UTC, and the longest hold {}",
+                "the last metadata backup was taken at {} UTC, and the hold that keeps the chunks of \
+                 backups from being deleted {}",
                 format_utc(last.at_ns),
                 describe_expiry(last.at_ns.saturating_add(hold_ns), status.now_ns)
             ),
@@ -982,7 +994,9 @@ fn check_expiry(checks: &mut CheckList, status: &ClusterStatusResponse) {
         let subvolume = SubvolumeView::from(info.clone());
         if let Some(next_step) = subvolume.expiry_confirmation() {
             let path = subvolume.path.to_string();
-            let message = format!("expiry in {path} is suspended after a promotion or a restore");
+            let message = format!(
+                "the expiry of old files in {path} is suspended after the promotion of a mirror or a restore of the metadata"
+            );
             checks.add(CheckCode::ExpirySuspended, &path, message, next_step);
         }
     }
@@ -999,7 +1013,7 @@ fn check_mirrors(checks: &mut CheckList, status: &ClusterStatusResponse) {
                     "the mirror of {path} is incomplete: {}",
                     crate::format::escape(damage)
                 ),
-                "restore or delete the files that this cluster has lost; each transfer sends what it can of the missing data",
+                "restore or delete the files that this cluster has lost; each transfer tries again to send the data that the mirror lacks",
             );
         }
         if !mirror.overdue {
@@ -1057,7 +1071,8 @@ fn check_repositories(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 CheckCode::RepositoryUnverified,
                 &path,
                 format!("{subject} was last verified: {age}"),
-                "upgrade `dfsctl worker`, or check its log",
+                "check the log of `dfsctl worker`, which does the verification; a worker of an older \
+                 release may skip it, and must be upgraded",
             );
         }
     }
@@ -1101,7 +1116,7 @@ fn check_session_limits(checks: &mut CheckList, status: &ClusterStatusResponse) 
             format!(
                 "{credential} has reached its limit of sessions, so it can start no further client"
             ),
-            "see `dfsctl clients`; stop some of them, or give each machine its own credential",
+            "stop some of its clients, which `dfsctl clients` lists, or give each machine its own credential",
         );
     }
 }
@@ -1116,8 +1131,8 @@ fn check_lease_limit(checks: &mut CheckList, status: &ClusterStatusResponse) {
                  many clients ask the leader for metadata that they could cache",
                 format_duration_ms(status.lease_shortage_ms)
             ),
-            "see `dfsctl clients`; stop scans of large trees, use fewer mounts, or move mounts \
-             that only read to follower reads",
+            "see `dfsctl clients`; stop scans of large trees, use fewer mounts, or give mounts that \
+             only read the options `ro,stale=5s`, with which they read from followers and need no leases",
         );
     }
 }
@@ -1128,8 +1143,8 @@ fn check_connection_limit(checks: &mut CheckList, name: &str, shortage_ms: u64) 
             CheckCode::ConnectionLimitReached,
             name,
             format!(
-                "{name} has refused connections for the last {}, because it has too many in total \
-                 or of one credential",
+                "{name} has refused connections for the last {}, because it has too many in total, \
+                 or too many from one credential",
                 format_duration_ms(shortage_ms)
             ),
             format!(
@@ -1305,8 +1320,9 @@ fn check_drain(checks: &mut CheckList, status: &ClusterStatusResponse, node: &No
         bytes(remaining.bytes),
         bytes(bytes_per_s)
     );
-    // Chunks on draining nodes are copied last, so the drain ends when the whole repair does.
-    // Chunks of unlinked-open files are not part of the repair totals and have no estimate.
+    // Chunks on draining nodes are copied last, so the drain ends when the whole repair does. The
+    // repair totals leave out the chunks of files that are unlinked but still open, so there is no
+    // estimate if only those remain.
     if let Some(eta_ms) = repair.eta_ms
         && remaining.chunks > 0
         && repair.missing_replicas > 0
@@ -1522,7 +1538,8 @@ fn describe_inodes(usage: FileSystemUsage) -> String {
 /// Explains why a node is suspect. `suspect_ms` is the suspect timeout.
 pub(crate) fn describe_suspicion(last_seen_ms: u64, suspect_ms: u64) -> String {
     if last_seen_ms < suspect_ms {
-        // The leader still receives its heartbeats.
+        // The last heartbeat is too recent for the timeout to be the cause. A node becomes suspect
+        // earlier if it announces its shutdown, or if it is reported as unreachable.
         return "it has just stopped, or other storage nodes cannot reach it".to_owned();
     }
     format_last_seen(last_seen_ms)

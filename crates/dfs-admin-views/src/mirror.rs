@@ -16,7 +16,7 @@ use crate::{
 pub enum MirrorState {
     /// It waits for the next transfer.
     Idle,
-    /// A process is sending from the source, or comparing it.
+    /// A process is sending a snapshot from the source, or comparing the source with its copy.
     Running,
     /// The source starts no scheduled transfers.
     Paused,
@@ -85,7 +85,7 @@ pub struct MirrorView {
     /// Whether this cluster is in safe mode.
     #[serde(skip)]
     pub is_safe_mode: bool,
-    /// For a backup, when a scheduled run last verified its share of the repository, in nanoseconds
+    /// For a backup, when a scheduled run last verified a part of the repository, in nanoseconds
     /// since the Unix epoch.
     pub verified_ns: Option<i64>,
     /// For a backup, whether the last verification is much older than the interval allows.
@@ -95,8 +95,8 @@ pub struct MirrorView {
 }
 
 impl MirrorView {
-    /// Returns the mirror to a subvolume and the one from it, as far as they exist, and its
-    /// backups.
+    /// Returns a view for each transfer in which a subvolume takes part: the mirror that it
+    /// receives, the mirror that it sends, and its backups.
     #[must_use]
     pub fn all_of(info: &v1::SubvolumeInfo) -> Vec<Self> {
         let Some(status) = &info.mirror else {

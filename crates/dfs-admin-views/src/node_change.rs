@@ -14,7 +14,7 @@ use crate::{
 pub struct NodeChangeView {
     /// The node after the change.
     pub node: StorageNodeStatus,
-    /// `drain`, `undrain`, `maintenance`, `end-maintenance` or `remove`.
+    /// `drain`, `undrain`, `maintenance`, `end-maintenance`, `accept` or `remove`.
     #[serde(serialize_with = "serialize_action")]
     pub action: NodeAction,
     /// Whether only the consequences were requested.

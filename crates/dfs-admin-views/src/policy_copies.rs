@@ -1,4 +1,9 @@
-//! The moved and cloned files whose data has yet to be copied to the policy of their directory.
+//! Policy copies: the moved and cloned files whose data has yet to be rewritten under the policy of
+//! their directory.
+//!
+//! A file that is moved or cloned into a directory with another policy keeps its chunks at first.
+//! Compaction then copies the data into new chunks that have the replication factor, erasure coding
+//! and storage class of that policy.
 
 use dfs_proto::v1;
 use serde::Serialize;
@@ -8,25 +13,27 @@ use crate::{format::pluralize, json::NameField};
 /// The field `policy_copies` of `dfsctl status --json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct PolicyCopies {
-    /// Whether there may be more files, because the leader has not examined all candidates yet.
+    /// Whether there may be more files, because the leader has not examined all moved and cloned
+    /// files yet.
     pub examining: bool,
-    /// Whether some of those candidates may have less redundancy than their policy asks for.
+    /// Whether some of the files that have not been examined may have less redundancy than their
+    /// policy asks for.
     pub redundancy_unknown: bool,
     /// Number of files that wait for a copy.
     pub files: u64,
-    /// Up to 100 subvolumes with such files, those with a problem first.
+    /// Up to 100 subvolumes with files that wait for a copy, those with a problem first.
     pub directories: Vec<DirectoryCopies>,
 }
 
 /// The files of one subvolume that wait for a copy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct DirectoryCopies {
-    /// The root of the subvolume. `/` also stands for the files outside of any.
+    /// The root of the subvolume. `/` also stands for the files that are in no subvolume.
     #[serde(flatten)]
     pub path: NameField,
     /// Number of files.
     pub files: u64,
-    /// One of them.
+    /// The path of one of these files.
     pub example: NameField,
     /// Whether some of their data has less redundancy than the policy asks for.
     pub under_protected: bool,
@@ -66,7 +73,10 @@ impl PolicyCopies {
         };
         Some(match self.files.saturating_sub(first.files) {
             0 => first.describe(),
-            more => format!("{}; so must {more} elsewhere", first.describe()),
+            more => format!(
+                "{}; {more} more must be rewritten elsewhere",
+                first.describe()
+            ),
         })
     }
 }
@@ -95,7 +105,7 @@ impl DirectoryCopies {
             ),
             v1::CopyObstacle::Stalled => (
                 Some("copies have been stuck for ten minutes"),
-                "copies wait for repairs; see `dfsctl repair status`, and `dfsctl explain` for the file",
+                "these copies wait while chunks are being repaired; see `dfsctl repair status`, and `dfsctl explain` for the file",
             ),
         };
         Self {
@@ -119,7 +129,7 @@ impl DirectoryCopies {
         };
         let problem = self.problem.map(|problem| format!(", but {problem}"));
         format!(
-            "{files}, such as {}, must be copied to the {reason} of {}{}",
+            "{files}, such as {}, must be rewritten to get the {reason} of {}{}",
             self.example,
             self.path,
             problem.unwrap_or_default()

@@ -157,8 +157,8 @@ impl RestorePlan {
             pluralize(needed.inodes, "inode"),
         );
         Err(CliError::from_code(ErrorCode::QuotaExceeded, message).hint(
-            "nothing was changed; raise the quota with `dfsctl quota set`, or delete removed trees, \
-             which count against it, with `dfsctl trash empty`",
+            "nothing was changed; raise the quota with `dfsctl quota set`, or run `dfsctl trash empty`, \
+             because removed trees count against the quota while they are in the trash",
         ))
     }
 

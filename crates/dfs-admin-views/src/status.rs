@@ -34,7 +34,7 @@ use crate::{
 /// How long to wait for the metadata nodes to report on themselves.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The default number of replicas, beyond which the status advises none.
+/// The default number of replicas. The status never advises more.
 const ADVISED_REPLICAS_MAX: usize = 3;
 
 /// The document of `dfsctl status --json`.
@@ -54,7 +54,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<StorageNodeStatus>,
     /// Their storage classes.
     pub storage_classes: ClassOverview,
-    /// The files whose data has yet to be copied to the policy of their directory.
+    /// The moved and cloned files whose data has yet to be rewritten under the policy of their
+    /// directory.
     pub policy_copies: PolicyCopies,
     /// Chunks that files reference, by replication state; `null` if no leader responded.
     pub chunks: Option<ChunkCounts>,
@@ -74,7 +75,8 @@ pub struct ClusterStatus {
     pub garbage: GarbageTotals,
     /// Space that no file uses but that is not free yet.
     pub reclaimable: ReclaimableSpace,
-    /// The last metadata backup with a hold; `null` if there is none.
+    /// The last metadata backup with a hold, which is a time for which the cluster keeps the chunks
+    /// that the backup refers to; `null` if there is none.
     pub last_backup: Option<v1::LastBackup>,
     /// Files, directories and other inodes.
     pub inodes: u64,

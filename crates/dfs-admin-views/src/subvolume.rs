@@ -94,7 +94,8 @@ pub struct SubvolumeView {
     /// The expiry in effect; `None` if neither it nor an enclosing subvolume sets one.
     #[serde(skip)]
     pub effective_expiry: Option<Expiry>,
-    /// Whether expiry waits for a confirmation, after a promotion or a restore of the metadata.
+    /// Whether the deletion of expired files waits for an administrator's confirmation, after the
+    /// promotion of a mirror or a restore of the metadata.
     pub expiry_suspended: bool,
 }
 
@@ -172,7 +173,7 @@ impl SubvolumeView {
         let after_s = self.effective_expiry?.after_s()?;
         self.expiry_suspended.then(|| {
             format!(
-                "run `dfsctl policy set {} --expire-after {}`, which shows the files that are due and asks",
+                "run `dfsctl policy set {} --expire-after {}`, which shows the files that have expired, and asks before they are deleted",
                 self.path,
                 HumanDuration(Duration::from_secs(after_s.into()))
             )
@@ -308,7 +309,7 @@ pub async fn convert(
         let path = &subvolume.path;
         if let Some(reason) = &subvolume.blocked {
             return Err(CliError::from_code(ErrorCode::CrossDevice, reason).hint(format!(
-                "run this command again afterwards, or cancel with `dfsctl subvolume remove {path}`"
+                "remove the cause and run this command again, or cancel with `dfsctl subvolume remove {path}`"
             )));
         }
         on_progress(ConversionProgress::Running(&subvolume));

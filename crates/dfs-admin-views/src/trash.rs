@@ -246,9 +246,9 @@ async fn check_former_directories(
 /// Restores a file. If `parents` is given, also creates its missing parent directories.
 ///
 /// # Errors
-/// The destination exists, has no parent or is in another subvolume, or the entry has expired. It
-/// is the original path, and a directory of another owner has replaced one of the former
-/// directories.
+/// The destination exists, has no parent or is in another subvolume, or the entry has expired. A
+/// restore to the original path also fails if a directory of another owner has replaced one of the
+/// directories on that path.
 pub async fn restore_one(
     dfs: &Connection,
     entry: &TrashEntryView,

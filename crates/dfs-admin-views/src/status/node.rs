@@ -55,7 +55,8 @@ pub struct StorageNodeStatus {
     pub last_seen_ms: u64,
     /// When the node entered its current state, in nanoseconds since the Unix epoch; 0 if unknown.
     pub since_ns: i64,
-    /// Log index that all disks of the node have saved. An older image of them is refused.
+    /// The index in the Raft log that all disks of the node have saved. The leader refuses the node
+    /// if it returns with an older image of its disks.
     pub saved_index: u64,
     /// Impact of a failure of this node.
     pub failure_impact: FailureImpact,

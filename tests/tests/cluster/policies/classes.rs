@@ -182,7 +182,7 @@ fn writes_outlive_their_class_and_return_to_it() -> Result<()> {
     // The amount is reported as unknown until the leader has scanned the chunks again.
     dfs_tests::wait::until("health names the data that depends on the class", || {
         let checks = cluster.status().unwrap_or_default()["checks"].to_string();
-        checks.contains("4.0 MiB in /data depends on ssd")
+        checks.contains("4.0 MiB in /data would be lost")
     })?;
 
     for node in SSD_NODES {

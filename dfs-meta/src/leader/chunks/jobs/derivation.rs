@@ -149,7 +149,7 @@ impl MismatchLog {
                 Some(NodeObjection {
                     name: name_of(*node)?.clone(),
                     evidence: format!(
-                        "has derived another chunk from the same data than {}",
+                        "and {} have computed different parity or compacted chunks from the same data",
                         name_of(*other)?
                     ),
                 })

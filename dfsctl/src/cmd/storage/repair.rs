@@ -145,10 +145,10 @@ async fn status(out: Output, dfs: &Connection) -> Result<(), CliError> {
             .map(|failure| RepairFailureView::new(failure, &names))
             .collect(),
     };
-    out.print(&status, &status_lines(&status))
+    out.print(&status, &status_lines(&status, &cluster))
 }
 
-fn status_lines(status: &RepairStatusView) -> Vec<String> {
+fn status_lines(status: &RepairStatusView, cluster: &v1::ClusterStatusResponse) -> Vec<String> {
     let RepairStatusView {
         progress, chunks, ..
     } = status;
@@ -175,6 +175,10 @@ fn status_lines(status: &RepairStatusView) -> Vec<String> {
         (1.., 0) => Some(
             "repair cannot restore the missing chunks; `dfsctl fsck /` names their files".into(),
         ),
+        _ if is_only_replicating(status, cluster) => Some(format!(
+            "nothing needs to be repaired; {} still replicating",
+            pluralize_with_verb(chunks.under_replicated, "new chunk")
+        )),
         _ => headline(progress),
     });
     headlines.extend(status.deferred_repair.iter().map(DeferredRepair::describe));
@@ -199,6 +203,17 @@ fn status_lines(status: &RepairStatusView) -> Vec<String> {
         sections.push(lines);
     }
     sections.join(&String::new())
+}
+
+/// Returns whether the only missing replicas are those of chunks that were just written. A write
+/// returns once a quorum has the chunk, so its last replica may still be in flight.
+fn is_only_replicating(status: &RepairStatusView, cluster: &v1::ClusterStatusResponse) -> bool {
+    // `cluster` was fetched later than `status`, so compare its counts only with each other.
+    let under_replicated = cluster.chunks.map_or(0, |chunks| chunks.under_replicated);
+    under_replicated <= cluster.replicating
+        && status.chunks.missing == 0
+        && status.progress.active_replicas == 0
+        && (1..=status.chunks.under_replicated).contains(&status.progress.missing_replicas)
 }
 
 /// Describes the repair that is running or due; `None` if there is none.
@@ -552,6 +567,38 @@ fn format_chunk_id(id: &[u8], format: fn(ChunkId) -> String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replicas_in_flight_need_no_repair() {
+        let chunks = v1::ChunkCounts {
+            under_replicated: 2,
+            ..Default::default()
+        };
+        let status = RepairStatusView {
+            progress: v1::RepairProgress {
+                missing_replicas: 2,
+                ..Default::default()
+            },
+            chunks,
+            deferred_repair: None,
+            limits: v1::RepairLimits::default(),
+            nodes: Vec::new(),
+            failures: Vec::new(),
+        };
+        let headline = |replicating| {
+            let cluster = v1::ClusterStatusResponse {
+                chunks: Some(chunks),
+                replicating,
+                ..Default::default()
+            };
+            status_lines(&status, &cluster).remove(0)
+        };
+        assert_eq!(
+            headline(2),
+            "nothing needs to be repaired; 2 new chunks are still replicating"
+        );
+        assert!(headline(1).starts_with("2 replicas are missing"));
+    }
 
     #[test]
     fn a_path_keeps_its_bytes_in_json() {

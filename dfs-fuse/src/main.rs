@@ -183,7 +183,14 @@ fn start(args: &Args, armed: Option<failpoint::ArmedFailpoint>) -> anyhow::Resul
     }
     daemon::start(args, &mountpoint)
         .context("cannot daemonize")?
-        .map_err(anyhow::Error::msg)
+        .map_err(anyhow::Error::msg)?;
+    if args.log_file.is_none() && !Syslog::exists() {
+        eprintln!(
+            "mount.dfs: warning: this machine has no system log; to keep the mount's log, mount \
+             with -o log_file=FILE"
+        );
+    }
+    Ok(())
 }
 
 /// The FUSE server's channel to its supervisor, passed as standard input.

@@ -3,7 +3,11 @@
 //! syslog(3) is not used, because it blocks while the receiver is stuck, and a file system that
 //! waits for its log would hang every program that uses it. Here a line is dropped instead.
 
-use std::{io, os::unix::net::UnixDatagram, path::PathBuf};
+use std::{
+    io,
+    os::unix::net::UnixDatagram,
+    path::{Path, PathBuf},
+};
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
@@ -22,6 +26,12 @@ pub struct Syslog {
 }
 
 impl Syslog {
+    /// Returns whether this machine has a system log. Most containers have none.
+    #[must_use]
+    pub fn exists() -> bool {
+        Path::new(SOCKET).exists()
+    }
+
     /// Creates a log whose lines have the identifier `program` and start with `prefix`.
     ///
     /// # Errors

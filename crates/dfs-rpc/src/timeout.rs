@@ -18,7 +18,7 @@ pub async fn with_timeout<R>(
         Ok(response) => Ok(response?.into_inner()),
         Err(_) => Err(RpcError::new(
             ErrorCode::TimedOut,
-            format!("no response within {limit:?}"),
+            format!("no response within {limit:.1?}"),
         )),
     }
 }

@@ -65,7 +65,7 @@ fn list(out: Output, list: &ClientList) -> Result<(), CliError> {
         .right("EXCLUSIVE", |client| client.exclusive_leases)
         .right("RECALLS", |client| client.recalls)
         .left("DELAYED", |client| match client.last_delayed_session {
-            Some(session) => format!("{} ms, last {session}", client.delay_ms),
+            Some(session) => format!("{} ms, last session {session}", client.delay_ms),
             None => "-".to_owned(),
         })
         .left("CLIENT", |client| match client.log_problem {

@@ -46,15 +46,17 @@ use crate::{
 
 /// The highest feature version that this release supports.
 ///
-/// Version 2 behaves like version 1. The Raft log that was recorded with release 0.2.0
-/// (`tests/recorded.txt`) activates version 2 and must keep its results, so that version cannot be
-/// given an effect.
+/// Version 2 behaves like version 1. Release 0.2.0 supported only version 1, and release 0.3.0 went
+/// straight to version 3. The test log in `tests/recorded.txt` nevertheless activates version 2: it
+/// has to contain every command, including `SetFeatureVersion`, and the state machine does not
+/// compare a new version with this constant. The commands that follow in that log have the results
+/// of release 0.2.0, which must never change, so version 2 cannot be given an effect.
 pub const FEATURE_VERSION_MAX: u32 = 4;
 
 /// The feature version from which a directory remembers what other sessions have changed in it
-/// since a write-behind client last did (see `records::claim`). From the same version, a commit
-/// fails with `ChunkMissing` if node removals have left a new chunk below the write quorum, so that
-/// the client can upload the chunk again.
+/// since the claim of a write-behind session ended (see `records::claim`). From the same version, a
+/// commit fails with `ChunkMissing` if node removals have left a new chunk below the write quorum,
+/// so that the client can upload the chunk again.
 pub(crate) const CLAIM_HISTORY_VERSION: u32 = 3;
 
 /// The feature version from which mirrors and backups retain snapshots by age, the record of a

@@ -239,8 +239,9 @@ impl MetaState {
     pub fn advance_clock(&mut self, from_ns: i64, to_ns: i64) {
         let by_ns = to_ns.saturating_sub(from_ns);
         if by_ns > CLOCK_JUMP_MIN_NS {
-            // Jumps before `oldest_ns` are forgotten. Once expiry policies exist, all jumps are
-            // kept, because a policy may be set later and then applies to files of any age.
+            // Jumps before `oldest_ns` are forgotten. From the feature version that introduces
+            // expiry policies, all jumps are kept, because a policy may be set later and then
+            // applies to files of any age.
             let oldest_ns = if self.cluster().header().feature_version >= LIFECYCLE_VERSION {
                 Some(i64::MIN)
             } else {

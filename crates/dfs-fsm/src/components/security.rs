@@ -1,10 +1,11 @@
 //! The replicated security state: certificate authorities, capability keys, join tokens, S3
 //! access keys, the registry of credentials, and revocations.
 //!
-//! Certificates are self-contained, so the registry of credentials grants no access. It is only
-//! used to list credentials, and to check which still need an old authority before that authority
-//! is retired. The state machine does not parse keys or certificates; the leader validates them
-//! before it proposes a change.
+//! Certificates are self-contained, so the registry of credentials grants no access. The leader
+//! uses it to list credentials, to check which still need an old authority before that authority is
+//! retired, to refuse a join with the key of another credential, and to keep the top directory of a
+//! credential's subtree from expiring. The state machine does not parse keys or certificates; the
+//! leader validates them before it proposes a change.
 //!
 //! Tokens and certificates expire by the median of the nodes' clocks. *Cluster time*, the clock
 //! that stamps the Raft log, is not suitable: it never decreases, so it can stay ahead for long

@@ -88,8 +88,10 @@ pub(crate) fn commit_files(
         .sessions()
         .restricted_credential(session)
         .cloned();
-    // The access checker's cache stays valid for all files, because commits neither move nor unlink
-    // an existing inode, and change no directory's permissions.
+    // All files share the access checker's cache, because commits move no inode, unlink no
+    // directory, and change no directory's permissions. A commit can unlink a file that it replaces
+    // or supersedes. If that file has further hard links, a result that was cached for it before
+    // the unlink still applies for the rest of this command.
     let mut cache = ReachCache::default();
     let files = files.iter().map(|commit| {
         let mut commit = FileCommit::try_from(commit)?;

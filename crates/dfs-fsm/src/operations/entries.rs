@@ -57,8 +57,9 @@ pub(super) fn resolve(
 }
 
 /// Applies `umask` or the default ACL of `parent` to a new inode. In a set-group-id directory, the
-/// inode inherits the group, and a directory also inherits the bit. A default ACL is inherited in
-/// the same way, except by symbolic links.
+/// inode inherits the group, and a directory also inherits the bit. Likewise, a default ACL
+/// determines the inode's access ACL, and a directory also inherits the default ACL itself.
+/// Symbolic links get no ACL.
 pub(super) fn inherit_permissions(inode: &mut Inode, parent: &Inode, umask: u32) {
     let default_acl = match inode.kind {
         InodeKind::Symlink { .. } => None,

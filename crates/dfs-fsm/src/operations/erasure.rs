@@ -2,9 +2,11 @@
 //! its *members*. The node that keeps the one replica of a member is the member's *home*.
 //!
 //! Creating a stripe gives up the additional replicas of its data chunks, and removing a stripe
-//! gives up the parity. Both happen long after the leader has planned them. Each command therefore
-//! checks again that the replacement (the parity, or the replicas) is recorded, and that the policy
-//! still asks for the change.
+//! gives up the parity. Both happen long after the leader has planned them, so each command checks
+//! again that it is safe. A stripe is created only if the homes of all members are available, each
+//! data chunk is still recorded on its home, and the policy still asks for the stripe's scheme. A
+//! stripe is removed only if each member whose content is needed has enough recorded replicas to do
+//! without the parity.
 
 use dfs_proto::v1;
 use dfs_types::{

@@ -44,8 +44,8 @@ pub(crate) fn report_conflict(state: &mut CoreState, now_ns: i64, evidence: &str
     }
 }
 
-/// Pauses all mirrors. Otherwise they would send the damage to the other site within seconds after
-/// safe mode ends.
+/// Pauses all mirrors from this cluster, once `RESCUE_VERSION` is active. Otherwise they would send
+/// the damage to the other site within seconds after safe mode ends.
 fn pause_mirrors(state: &mut CoreState) {
     if !state.cluster().allows_rescue() {
         return;

@@ -76,8 +76,8 @@ pub(crate) fn supporting_nodes(state: &CoreState, chunk: &ChunkRecord) -> Replic
 const SHARED_FLAG: u32 = 1 << 31;
 
 /// Set together with [`SHARED_FLAG`] if the chunk was shared only between subvolumes with equal
-/// policies, and that flag alone would raise the chunk's redundancy above these policies. Such a
-/// *lent* chunk follows the policy of its subvolume unchanged.
+/// policies, and `SHARED_FLAG` alone would raise the chunk's redundancy above these policies. Such
+/// a *lent* chunk follows the policy of its subvolume unchanged.
 const LENT_FLAG: u32 = 1 << 30;
 
 /// The subvolume id, with flags, in the record of a lent chunk of the subvolume `id`.
@@ -297,7 +297,8 @@ fn is_equal_only_without_flag(
 /// Returns the new subvolume id for a chunk with the id `current`, when a file in the subvolume
 /// `joining` references the chunk too. The chunk follows the policy that tolerates more failures.
 /// If `joining` is nested in `current`, that is `joining`, because a shared chunk also has the
-/// redundancy of all enclosing subvolumes.
+/// redundancy of all enclosing subvolumes. If the two policies are equal, and that additional
+/// redundancy would exceed both, the chunk is lent instead (see [`LENT_FLAG`]).
 pub(crate) fn share(state: &CoreState, current: SubvolumeId, joining: SubvolumeId) -> SubvolumeId {
     if lists_cloned_files(state) {
         if is_own(state, current, joining) {

@@ -18,8 +18,9 @@
 //! snapshot there, for example because the target has been made writable, no index lists the
 //! differences. The stream then *replaces* the content: it empties the directory, and traverses it.
 //!
-//! Pages depend only on the two snapshots and the cursor, so any metadata node can continue a
-//! stream. The cursor comes back from the receiver, which is not trusted, and so is validated.
+//! The two snapshots and the cursor determine where a page starts, so any metadata node can
+//! continue a stream. The cursor comes back from the receiver, which is not trusted, and so is
+//! validated.
 //!
 //! A page identifies an inode by a *locator*: its directory and its name. Every page therefore
 //! lists the ancestors of its inodes again, and a tree can be thousands of levels deep. The longest

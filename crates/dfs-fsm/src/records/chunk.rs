@@ -1,5 +1,6 @@
 //! The chunk table: one record for each chunk that a file references, that a metadata backup holds
-//! (keeps from being deleted), or that is in an erasure-coded stripe.
+//! (keeps from being deleted), or that is in an erasure-coded stripe. While garbage collection is
+//! halted, the other chunks keep their records too.
 //!
 //! *Cluster time* is the clock that stamps the Raft log.
 
@@ -248,8 +249,8 @@ impl ChunkRecord {
         self.is_retained() || self.usage() == ChunkUsage::Stripe
     }
 
-    /// Whether only the trash needs it and it is in no stripe, so that it may leave a full storage
-    /// class.
+    /// Whether only the trash needs it and it is in no stripe, so that the leader may move it off a
+    /// full storage class, whichever class its policy names.
     #[must_use]
     pub fn is_replicated_trash(&self) -> bool {
         self.usage() == ChunkUsage::Trash && self.stripe.is_none()

@@ -168,7 +168,7 @@ event_kinds! {
     SpaceRecovered "space-recovered" { node: NodeId, used_bytes: u64, capacity_bytes: u64 }
     /// Events were dropped, because there were too many for the log.
     EventsDropped "events-dropped" { events: u64 }
-    /// A drain started; `chunks` have too few replicas elsewhere.
+    /// A drain started; `chunks` and `bytes` count all replicas on the node.
     DrainStarted "drain-started" { node: NodeId, chunks: u64, bytes: u64 }
     /// A drain was cancelled.
     DrainCancelled "drain-cancelled" { node: NodeId }

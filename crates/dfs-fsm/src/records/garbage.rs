@@ -48,7 +48,9 @@ pub(crate) enum GarbageOrigin {
         path: Arc<[u8]>,
         ancestors: Vec<FormerAncestor>,
     },
-    /// The file never had a name. The value is the credential that has created it.
+    /// The inode has no former path: it was created without a name, or holds content that a commit
+    /// has detached from a file. The value is the credential of that commit. An inode that the
+    /// target of a mirror has dropped has this origin too, with an id that no credential has.
     CreatedBy(CredentialId),
 }
 

@@ -31,8 +31,8 @@ pub struct ClusterHeader {
     pub(crate) next_node: u32,
     /// The running rebalance, or the last one.
     pub rebalance: RebalanceState,
-    /// Set after the metadata has been restored from a backup or rescued from a surviving node,
-    /// until an administrator declares the restore finished.
+    /// Set after the metadata has been restored from a backup, rescued from a surviving node, or
+    /// accepted despite a timeline conflict, until an administrator declares the restore finished.
     pub restored: Option<RestoreInfo>,
     /// Why the cluster is in safe mode; `None` if it is not.
     pub safe_mode: Option<v1::SafeModeState>,

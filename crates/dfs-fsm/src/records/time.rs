@@ -4,10 +4,10 @@ use dfs_types::{SetAttr, SetTime, Timestamp};
 
 /// A client reports a ctime for a write before the write is committed. The commit keeps that ctime,
 /// because Git considers a file modified if its ctime differs from the one that Git saw after the
-/// last write. A ctime that is older than this limit is replaced by the time of the commit. The
-/// limit is short because incremental backup tools select files by ctime. If such a tool reads a
-/// file before the commit, and the commit then sets a ctime from before that backup, the next
-/// backup skips the file.
+/// last write. A ctime that differs from the time of the commit by more than this limit is replaced
+/// by that time. The limit is short because incremental backup tools select files by ctime. If such
+/// a tool reads a file before the commit, and the commit then sets a ctime from before that backup,
+/// the next backup skips the file.
 const OBSERVED_CTIME_AGE_MAX_NS: u64 = 3_000_000_000;
 
 /// The ctime that applications have observed for the change `attrs`, if it is recent enough.

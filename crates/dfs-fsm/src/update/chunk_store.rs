@@ -1,9 +1,9 @@
 //! Creation, change and removal of chunk records and of pending deletes, the replicas that storage
 //! nodes have to delete.
 //!
-//! A chunk has a record exactly as long as it is referenced, a backup holds it, or it is in a
-//! stripe. Every change goes through [`store`], which maintains the indexes, the summary and the
-//! stripe.
+//! A chunk has a record as long as it is referenced, a backup holds it, or it is in a stripe. While
+//! garbage collection is halted, the record stays even after that. Every change goes through
+//! [`store`], which maintains the indexes, the summary and the stripe.
 
 use dfs_types::{ChunkId, NodeId};
 

@@ -202,7 +202,7 @@ fn new_record(
 /// It is only used offline. To bound the memory, each pass over all extents counts the references
 /// to one range of chunks, and only wrong records are written.
 pub(crate) fn rebuild(state: &mut CoreState) {
-    /// About 200 MiB of counters.
+    /// The counters of one pass take 128 MiB, at 64 bytes per chunk.
     const CHUNKS_PER_PASS: usize = 2 << 20;
 
     let mut after = None;

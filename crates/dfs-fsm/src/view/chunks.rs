@@ -56,20 +56,20 @@ impl<'a> ChunkView<'a> {
 
     // Records
 
-    /// A referenced chunk.
+    /// The record of a chunk. A chunk without references may have one too; see [`ChunkUsage`].
     #[must_use]
     pub fn get(self, id: ChunkId) -> Option<ChunkRecord> {
         self.core.chunk(id)
     }
 
-    /// A referenced chunk as readers see it: with all nodes that hold it, sorted by number,
-    /// whatever their state.
+    /// A recorded chunk as readers see it: with all nodes that hold it, sorted by number, whatever
+    /// their state.
     #[must_use]
     pub fn chunk_ref(self, id: ChunkId) -> Option<ChunkRef> {
         self.get(id).map(|chunk| chunk.into_chunk_ref(id))
     }
 
-    /// All referenced chunks after `after`, sorted.
+    /// All recorded chunks after `after`, sorted.
     pub fn records_after(
         self,
         after: Option<ChunkId>,

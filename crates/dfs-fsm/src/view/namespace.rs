@@ -159,8 +159,9 @@ impl<'a> NamespaceView<'a> {
         inode::get(self.core, ino)?.sole_parent()
     }
 
-    /// The directory whose exclusive lease lets a client change an inode locally: the inode itself
-    /// if it is a directory, and otherwise the directory of its first name.
+    /// The directory whose exclusive lease the leader recalls before another session sees or
+    /// changes an inode, because the holder of that lease may have changed the inode locally. It is
+    /// the inode itself if that is a directory, and otherwise the directory of its first name.
     #[must_use]
     pub fn covering_directory(self, ino: InodeId) -> Option<InodeId> {
         let inode = inode::get(self.core, ino)?;

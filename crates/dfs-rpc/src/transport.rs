@@ -463,8 +463,8 @@ fn accept_connections(
 }
 
 /// Returns the connections of a listener without TLS, for an HTTP server. Each is closed after
-/// `age_max`, or when it has sent 256 KiB. Beyond `connections_max`, a new connection evicts the
-/// oldest connection of the source address that has the most connections.
+/// `age_max`, or once its peer has sent more than 256 KiB. Beyond `connections_max`, a new
+/// connection evicts the oldest connection of the source address that has the most connections.
 pub fn incoming_plain(
     listener: impl Into<Box<dyn Listener>>,
     connections_max: usize,

@@ -30,8 +30,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Minimum interval between warnings about such failures.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The listen backlog. After a failover, all clients connect to the new leader at once, and one whose
-/// connection does not fit into the backlog loses a second.
+/// The listen backlog. After a failover, all clients connect to the new leader at once, and one
+/// whose connection does not fit into the backlog loses a second.
 const BACKLOG: u32 = 1024;
 
 pub(super) struct NativePlatform;

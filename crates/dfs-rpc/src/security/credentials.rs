@@ -311,10 +311,10 @@ impl Credentials {
     /// Makes a rotation of the certificate authority wait for `other` too, until `other` is dropped
     /// or revoked.
     ///
-    /// The leader retires the old authority as soon as every registered credential has confirmed a
-    /// certificate from the new authority. That would lock out a credential that the leader does
-    /// not track, such as `other`. `self` therefore confirms only the authorities from which
-    /// `other` has a certificate too.
+    /// The leader lets `dfsctl ca rotate` or `dfsctl ca retire` retire the old authority as soon as
+    /// every registered credential has confirmed a certificate from the new authority. That would
+    /// lock out a credential that the leader does not track, such as `other`. `self` therefore
+    /// confirms only the authorities from which `other` has a certificate too.
     pub fn add_dependent(&self, other: &Self) {
         let mut dependents = self.shared.dependents.lock();
         dependents.retain(|dependent| dependent.strong_count() > 0);

@@ -52,8 +52,9 @@ impl ConnectionCutoff {
 }
 
 /// The authenticated sender of a request. It is in the extensions of every request that has been
-/// authorized against the [RPC table](dfs_proto::rpc_table), which lists who may call each RPC,
-/// except for `Join`. Cloning is cheap.
+/// authorized against the [RPC table](dfs_proto::rpc_table), which lists who may call each RPC. The
+/// exception is a `Join` or `CheckJoin` request from a peer without a valid certificate. Cloning is
+/// cheap.
 #[derive(Clone, Debug)]
 pub struct Caller {
     identity: Arc<PeerIdentity>,

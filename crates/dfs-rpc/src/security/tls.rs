@@ -1,8 +1,9 @@
 //! The TLS 1.3 handshake of both sides.
 //!
 //! A server completes the handshake even if the client's certificate is absent or not trusted. Such
-//! a client can only call `Join`, and every other RPC fails with an error that says what is wrong
-//! with the certificate, which a TLS alert could not.
+//! a client can only call `Join` and `CheckJoin`, and also `Refresh` if its certificate has merely
+//! expired. Every other RPC fails with an error that says what is wrong with the certificate, which
+//! a TLS alert could not.
 //!
 //! A storage node that runs with `--data-encryption off` selects an application protocol whose name
 //! ends in `cleartext`. Both sides are authenticated as usual, and then leave TLS: the server sends

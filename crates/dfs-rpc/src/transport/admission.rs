@@ -156,7 +156,7 @@ impl ConnectionSlot {
         let limits = match protocol {
             // Framed connections (those without HTTP/2) are an optimization: a client can send the
             // same requests over gRPC. They get half of each limit, so that they leave room for
-            // gRPC.
+            // gRPC. The framed connections of storage nodes get the whole limits.
             Protocol::Framed if credential.role != Role::Storage => self.table.limits.halved(),
             Protocol::Framed | Protocol::Grpc => self.table.limits,
         };

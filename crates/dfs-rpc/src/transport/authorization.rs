@@ -106,14 +106,14 @@ impl ConnectionPeer {
     }
 }
 
-/// The source address of a `Join` or `CheckJoin` request, which has no [`Caller`]; in its
-/// extensions.
+/// The source address of a `Join` or `CheckJoin` request, in the extensions of that request. These
+/// RPCs need no certificate, so the request may have no [`Caller`].
 #[derive(Clone, Copy, Debug)]
 pub struct SourceAddress(pub Option<SocketAddr>);
 
 /// A server layer that rejects requests unless the [RPC table](dfs_proto::rpc_table) allows them.
 /// It adds the [`Caller`] and the connection's [`TrafficCounter`] to the extensions of each allowed
-/// request.
+/// request from an authenticated peer.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthorizationLayer;
 

@@ -26,8 +26,8 @@ use crate::{
 
 /// Smaller messages are not inspected, because they decode to at most 10 MB.
 const INSPECTED_BYTES_MIN: usize = 64 << 10;
-/// Maximum total weight of a message's fields. The largest valid commit request reaches four fifths
-/// of this limit.
+/// Maximum total weight of a message's fields. A commit request with the maximum of 4,096 files,
+/// each with 64 chunks and 128 edits, reaches four fifths of this limit.
 const WEIGHT_MAX: u64 = 1 << 20;
 
 /// Describes how the length-delimited fields of a message are counted.

@@ -1,5 +1,5 @@
-//! Conversion between wire messages and domain types. Data from the wire is validated here and
-//! nowhere else.
+//! Conversion between wire messages and domain types. The form of data from the wire is validated
+//! here. The state machine checks names, ranges and limits.
 
 /// Implements `From` in both directions for a message with the same fields as its domain type.
 macro_rules! same_fields {

@@ -17,7 +17,8 @@
 //! exclusively, and sends these *logged changes* to the leader later, in a *batch*. Each directory
 //! records a *claim*: the session that last changed a name in it, and a counter. A logged change
 //! carries the claims of the directories on which it depends, and fails if another session has
-//! taken one of them in the meantime.
+//! since changed a name or an inode that the change uses there. Before feature version 3, it fails
+//! if any of these claims has ended.
 //!
 //! # Compatibility
 //!
@@ -487,7 +488,8 @@ impl Footprint {
 
     /// Returns, with duplicates, the directories whose claims a client needs in order to log this
     /// operation: the directory of each name, and [`ClaimResolver::claimed_directory`] of each
-    /// inode that is affected.
+    /// inode that has one of the names, or that the operation writes or links. A name that a
+    /// precondition only compares needs no claim.
     ///
     /// The client lists them in the logged change. The state machine repeats the computation, and
     /// fails the change if one is missing.

@@ -110,8 +110,9 @@ pub enum CommitPrecondition {
     /// The inode does not exist yet, so that this commit creates it. Without this precondition,
     /// another session that has opened the same reserved name may commit first.
     Uncreated,
-    /// This claim on the directory of the new file holds. The client has reserved the name locally
-    /// under an exclusive lease, without asking the leader.
+    /// No other session has changed the name of the new file since this claim on its directory was
+    /// current. The client has reserved the name locally under an exclusive lease, without asking
+    /// the leader.
     Claimed(DirectoryClaim),
     /// The file has this [`Attr::data_version`](crate::Attr::data_version).
     DataVersion(u64),

@@ -206,7 +206,7 @@ impl fmt::Display for SubtreePath {
     }
 }
 
-/// The restrictions of a client credential. The default, which all other roles have, is
+/// The restrictions of a client or mirror credential. The default, which all other roles have, is
 /// unrestricted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessScope {

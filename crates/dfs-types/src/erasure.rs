@@ -139,8 +139,9 @@ impl FromStr for ErasureMode {
     }
 }
 
-/// The erasure coding settings of a subvolume or of the cluster. `None` means the cluster's setting
-/// in a subvolume, and the default in the cluster.
+/// The erasure coding settings of a subvolume or of the cluster. In a subvolume, `None` means the
+/// setting of the enclosing subvolume, or else of the cluster. In the cluster, it means the
+/// default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ErasurePolicy {
     /// Off by default.
@@ -173,8 +174,8 @@ pub struct Stripe {
     pub id: StripeId,
     /// The code of the parity.
     pub codec: ErasureCodec,
-    /// The scheme under which the stripe was encoded. A stripe that was rebuilt to drop deleted
-    /// chunks may have fewer data chunks than the scheme, but has all parity chunks.
+    /// The scheme under which the stripe was encoded. If there were too few chunks to fill the
+    /// stripe, it has fewer data chunks than the scheme, but it always has all parity chunks.
     pub scheme: ErasureScheme,
     /// The data chunks, followed by the parity chunks, which are as long as the longest data chunk.
     pub members: Vec<ChunkRef>,

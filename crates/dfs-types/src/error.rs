@@ -86,7 +86,8 @@ pub enum ErrorCode {
     #[error("no space left yet")]
     NoSpaceYet = 38,
     /// The cluster has fewer storage nodes than the write quorum, even if those that are down
-    /// return. The request succeeds only after an administrator has added nodes or lowered the
+    /// return. Nodes that are being drained do not count. The request succeeds only after an
+    /// administrator has added nodes, cancelled a drain, or lowered the write quorum or the
     /// replication factor.
     #[error("too few storage nodes in the cluster")]
     ClusterTooSmall = 39,

@@ -40,8 +40,8 @@ impl v1::MirrorSource {
         self.periodic.map_or(PERIODIC_DEFAULT, Into::into)
     }
 
-    /// A description of the files in the repository that cannot be restored, if the last run has
-    /// found any.
+    /// A description of the files in a backup's repository that cannot be restored, or of the data
+    /// that was left out of a mirror, if the last run has found any.
     #[must_use]
     pub fn damage(&self) -> Option<&str> {
         let condition = self.condition.as_ref()?;

@@ -1,5 +1,5 @@
-//! The handlers of the S3 operations. Each public function is named after its operation, and gets
-//! the cluster client of the request's access key.
+//! The handlers of the S3 operations. Each handler is named after its operation, and gets the
+//! cluster client of the request's access key.
 
 pub(crate) mod bucket;
 pub(crate) mod delete;

@@ -1,8 +1,9 @@
 //! Limits the number of open connections, and shares them fairly between requesters.
 //!
 //! The gateway accepts every connection. If it then has too many, it closes a connection of the
-//! requester that has the most. If it stopped accepting at the limit instead, a peer that opens
-//! connections and sends nothing would leave all other clients waiting in the listen queue.
+//! requester that has the most. Connections without a valid signature have a lower limit of their
+//! own. If the gateway stopped accepting at the limit instead, a peer that opens connections and
+//! sends nothing would leave all other clients waiting in the listen queue.
 
 use std::{
     cmp::Reverse,
@@ -70,8 +71,10 @@ struct ConnectionEntries {
 
 impl ConnectionEntries {
     /// Returns the connection to close before a new one is added, or `None` if no limit is reached.
-    /// The victim belongs to the requester with the most connections. An idle connection is chosen
-    /// before a busy one, and an old one before a new one.
+    /// The victim belongs to the requester with the most connections. If [`ANONYMOUS_MAX`] is
+    /// reached, only anonymous requesters are considered. Among the presigned URLs of one key, the
+    /// network with the most connections loses one. Then an idle connection is chosen before a busy
+    /// one, and an old one before a new one.
     fn choose_victim(&self) -> Option<u64> {
         if self.by_id.len() < ANONYMOUS_MAX {
             return None;

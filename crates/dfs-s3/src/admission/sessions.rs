@@ -33,7 +33,9 @@ const SESSIONS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("not zero");
 /// Age at which a session is dropped from the cache, so that the sessions of idle keys end. The
 /// next request with the key opens a new session.
 const SESSION_LIFETIME: Duration = Duration::from_secs(600);
-/// The memory setting of each key's client, in bytes. The client's caches get a sixteenth of it.
+/// The memory setting of each key's client, in bytes. It only sizes the client's caches: a
+/// sixteenth of it for file data, and a quarter for metadata. Write buffers and read-ahead come
+/// from the gateway's own budget.
 const CLIENT_MEMORY_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent lookups of access keys at the leader. Anyone can cause a lookup by
 /// sending a request with an invented key id, so the load on the leader must be bounded.

@@ -29,9 +29,9 @@ pub(crate) const FILE_MODE: u32 = 0o666;
 /// Maximum attempts of a write whose directories are removed concurrently.
 const ATTEMPTS_MAX: usize = 32;
 
-/// A file that has no name yet. Dropping the value discards the file, and abandons a commit that
-/// the client is still retrying. Otherwise that commit could succeed after its request has failed,
-/// and overwrite the object of a later PUT.
+/// A file that has no name yet. Dropping the value discards the file, and stops the client from
+/// retrying its commit. Otherwise a retry could succeed long after the S3 request has failed, and
+/// overwrite the object of a later PUT. An attempt that has already been sent may still be applied.
 pub(crate) struct PendingObject(ClusterFile);
 
 impl PendingObject {

@@ -3,9 +3,10 @@
 //!
 //! What S3 shows of a directory depends on its [`DirectoryMark`].
 //!
-//! The gateway does not remove a directory that a later PUT would create again with other
-//! permissions. If an administrator has made `dir` private and the gateway removed it when it
-//! became empty, the next PUT of `dir/x` would recreate it readable for everybody.
+//! Unless its whole bucket is deleted, the gateway does not remove a directory that a later PUT
+//! would create again with other permissions. If an administrator has made `dir` private and the
+//! gateway removed it when it became empty, the next PUT of `dir/x` would recreate it readable for
+//! everybody.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},

@@ -8,8 +8,12 @@
 //! |---|---|---|---|
 //! | none | a mount | always, but it is listed only if it has no other objects | stays |
 //! | `marker` | a PUT of `dir/` | always | stays |
-//! | `implicit PERMISSIONS` | a PUT of a key in it | never | is removed later, unless a mount uses it |
+//! | `implicit PERMISSIONS` | a PUT of a key in it, or a DELETE of `dir/` if it was a `marker` with objects in it | never | is removed later, unless a mount uses it |
 //! | `implicit kept` | a DELETE of its last object, or of `dir/` | never | stays, but S3 does not show it |
+//!
+//! A DELETE of `dir/` gives a `marker` the mark `implicit kept` instead if removing the directory
+//! would lose something, such as permissions that a PUT would not recreate. A DELETE of the last
+//! object gives that mark only to a directory that had none.
 
 pub(crate) const MARKER: &[u8] = b"marker";
 /// The prefix of the marks of directories that are not objects.

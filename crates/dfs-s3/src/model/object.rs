@@ -9,7 +9,7 @@
 //! User metadata also describes the content, because clients keep times and hashes in it. The
 //! commit of a write through a mount therefore removes the user metadata. Metadata that was copied
 //! to another file is used only if that file is a faithful copy of the original, such as a mirror
-//! makes; see [`is_faithful_copy`].
+//! makes (see [`is_faithful_copy`]), or if the [`STAMP_XATTR`] for that test is missing.
 //!
 //! A user of a mount can set any attribute to any value, so all of them are checked when they are
 //! read.

@@ -339,8 +339,8 @@ impl<'a> UploadArea<'a> {
             return mkdir(root, &format!("{area_name}.{id}")).await.map(Some);
         }
         let area = match self.directory(&attrs) {
-            // Check the mode too, because another user may have renamed any directory of the owner
-            // to this name.
+            // Check the mode too. Another user may have renamed a directory of the owner that
+            // others can write to, and could then replace the uploads in it.
             Some(area) if area.mode & 0o722 == 0o700 => area.clone(),
             None if attrs.len() < names.len() => mkdir(root, area_name).await?,
             Some(_) | None => return Ok(None),

@@ -47,7 +47,8 @@ const VERIFICATION_PERIOD_NS: i64 = 30 * DAY_NS;
 /// The files of a repository's backups that cannot be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DamageSummary {
-    /// Names the first few damaged files, starting with those of the newest backup.
+    /// Names the first few damaged files, starting with those of the newest backup. If no file is
+    /// damaged but the last backup has vanished from the repository, says that instead.
     pub text: String,
     /// Whether the newest backup of the directory contains a damaged file.
     pub affects_newest: bool,

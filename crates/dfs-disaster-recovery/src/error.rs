@@ -9,7 +9,7 @@ use crate::repository::RepositoryError;
 /// Why a transfer has failed, and where.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// The sending cluster has failed.
+    /// The sending cluster has failed, or the sender has refused or cancelled the transfer.
     #[error(transparent)]
     Source(#[from] Error),
     /// The receiving cluster has failed.

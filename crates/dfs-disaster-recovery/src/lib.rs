@@ -8,10 +8,12 @@
 //! | [`backup`]  | a cluster      | a [`repository`] |
 //! | [`restore`] | a repository   | a cluster, or a local directory |
 //!
-//! One run of any of these operations is called a *transfer*. A transfer keeps no state of its own.
-//! It asks the receiver which snapshots it has, asks the source which snapshot is being sent, and
-//! derives the next step from the two answers. Any process can therefore continue a transfer that
-//! another process has begun. [`run_worker`] runs the scheduled transfers.
+//! One run of any of these operations is called a *transfer*. A mirror or a backup keeps no state
+//! in the process that runs it. It asks the receiver which snapshots it has, asks the source which
+//! snapshot is being sent, and derives the next step from the two answers. Any process can
+//! therefore continue a transfer that another process has begun. A restore finds its progress in
+//! the receiving cluster, or in a file beside the local destination. [`run_worker`] runs the
+//! scheduled transfers.
 
 pub mod backup;
 mod error;

@@ -167,8 +167,8 @@ pub async fn sync(
 ) -> Result<Option<StreamStats>, TransferError> {
     with_claim(client, root, async |source, target| {
         // Safe mode may have been turned on to contain a mistake, such as a wrong deletion. The
-        // cluster would refuse a new snapshot, but a partly sent snapshot may contain the mistake
-        // too, and must not reach the target.
+        // cluster would refuse a new snapshot for the mirror, but a partly sent snapshot may
+        // contain the mistake too, and must not reach the target.
         if source.status().await?.is_safe_mode {
             let reason = "the cluster is in safe mode; run `dfsctl safe-mode leave` first";
             return Err(failure(ErrorCode::ReadOnly, reason).into());
@@ -257,8 +257,10 @@ fn condition_of(
 }
 
 /// Explains why the source lacks the last snapshot that the target has received. `source_ns` and
-/// `target_ns` are the creation times of the last transferred snapshot according to each side. The
-/// side with the earlier time has had its metadata restored to an older state.
+/// `target_ns` are the creation times of the last transferred snapshot according to each side. If
+/// `source_ns` is 0, this source has never sent a snapshot, so the target has the data of another
+/// source. Otherwise the side with the earlier time has had its metadata restored to an older
+/// state.
 fn describe_divergence(source_ns: i64, target_ns: i64) -> String {
     let replace = "to replace the content of the target, run `dfsctl mirror promote` and `dfsctl mirror \
                    reverse` there";

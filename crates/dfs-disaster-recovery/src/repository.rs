@@ -273,7 +273,8 @@ impl Repository {
     }
 
     /// Returns an error that describes the newest version of the index, if that version is damaged.
-    /// Readers then use the previous version, and the next change is based on it too.
+    /// Readers then use the newest intact version. The next change is based on that version too,
+    /// but fails if more than one newer version is damaged.
     ///
     /// # Errors
     /// No version of the index can be read.
@@ -547,7 +548,7 @@ impl Repository {
 
     /// Registers the run `id` in the index, replacing any run with the same id, and returns the
     /// backups that are `wanted`. The run *holds* these backups: a prune keeps their data until the
-    /// run ends.
+    /// run ends, but for at most a week.
     async fn begin_run(
         &self,
         id: u64,

@@ -25,9 +25,9 @@ use crate::{
     snapshot_tree::SnapshotTree,
 };
 
-/// Maximum number of steps in one transfer. A transfer needs up to three: rewinding the target to
-/// the base, beginning the new snapshot, and sending it. The other steps allow for interference by
-/// a competing sender.
+/// Maximum number of steps in one transfer. A transfer needs up to four: rewinding the target to
+/// the base, beginning the new snapshot, sending it, and seeing that it is published. The other
+/// steps allow for interference by a competing sender.
 const STEPS_MAX: u32 = 8;
 /// The time that a transfer spends on skipped data that still cannot be read.
 const RESEND_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -55,8 +55,10 @@ pub struct Retention {
 
 /// Returns the tokens of the `backups` that `retention` does not keep. `backups` must be in the
 /// order of their completion. A backup expires only if a later backup of the same directory has no
-/// known damage, because otherwise the last intact copy of a file could be deleted. Damage is known
-/// if the listing of the packs shows it, or if an earlier read has failed.
+/// known damage, because otherwise the last intact copy of a file could be deleted. The known
+/// damage of a backup is an unreadable catalog node, a missing or truncated pack, bad data in a
+/// pack of which an earlier read has failed, and data that the backup has skipped because the
+/// cluster could not read it.
 ///
 /// # Errors
 /// The store fails.

@@ -1,8 +1,9 @@
 //! Restores into a local file system, without a cluster.
 //!
-//! A directory belongs to this process with mode 0700 until everything below it is complete, so no
-//! other user can redirect the restore. A file that cannot be restored exactly is removed and
-//! reported, and the restore continues with the next one.
+//! A directory belongs to the user of this process and has mode 0700 until everything below it is
+//! complete, so no other user can redirect the restore. A file that cannot be restored exactly is
+//! reported, and the restore continues with the next one. The file is removed if its content is
+//! incomplete, and stays if only its attributes cannot be set.
 //!
 //! A restore applies the steps of a walk through the backup, and periodically records the number of
 //! durable steps in a [`ProgressFile`] beside the destination. A resumed restore skips the files

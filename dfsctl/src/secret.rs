@@ -7,7 +7,7 @@ use procfs::process::Process;
 
 /// Minimum number of characters after `TOKEN_PREFIX` for a word to be masked as a join token.
 ///
-/// The secret part of a token begins after this many characters, so even a truncated token is
+/// At least this many characters precede the secret part of a token, so even a truncated token is
 /// masked if it contains any of the secret. A host name that happens to contain the prefix is
 /// shorter, and stays readable.
 const TOKEN_LENGTH_MIN: usize = 48;

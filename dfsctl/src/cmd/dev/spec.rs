@@ -161,7 +161,8 @@ fn parse_meta_nodes(text: &str) -> Result<u32, &'static str> {
 /// The content of `cluster.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClusterSpec {
-    /// Whether the cluster may hold data. If not, `dev up` creates the cluster from scratch.
+    /// Whether the cluster may hold data. If not, and none of its processes is running, `dev up`
+    /// creates the cluster from scratch.
     pub(super) served: bool,
     pub(super) meta_nodes: u32,
     pub(super) storage_nodes: u32,
@@ -171,8 +172,9 @@ pub(super) struct ClusterSpec {
     pub(super) mount: Option<String>,
     pub(super) console: bool,
     pub(super) s3: bool,
-    /// Port by process name, from the first start of the process. The port of a metadata node is
-    /// part of the Raft membership and therefore never changes.
+    /// Port by process name. It is chosen at the first start of the process, and again if another
+    /// program has taken it. The port of a metadata node is part of the Raft membership and
+    /// therefore never changes.
     pub(super) ports: BTreeMap<String, u16>,
     pub(super) meta_options: ServerOptions,
     pub(super) storage_options: ServerOptions,

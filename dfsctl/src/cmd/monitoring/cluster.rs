@@ -1,10 +1,9 @@
 //! Cluster overview: `status`, `node list` and `df`.
 //!
 //! JSON: `status` prints [`ClusterStatus`]; `node list` prints the array of its `nodes`; `df`
-//! prints `{capacity_bytes, used_bytes, backup_bytes, available_bytes, replication, storable_bytes,
-//! inodes,
-//! classes}`. All sizes count every replica, except `storable_bytes`. `classes` is as in `dfsctl
-//! class`, and is empty without the role admin.
+//! prints `{capacity_bytes, used_bytes, backup_bytes, available_bytes, replication, erasure,
+//! storable_bytes, inodes, classes}`. All sizes count every replica, except `storable_bytes`.
+//! `classes` is as in `dfsctl class`, and is empty without the role admin.
 
 use std::time::Duration;
 

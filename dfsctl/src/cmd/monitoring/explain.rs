@@ -6,9 +6,10 @@
 //! [{offset, chunk, health, good, missing, corrupt, unreachable, unrecorded}], layout: [{offset,
 //! length, chunk, chunk_offset, nodes}]}`. `layout` is present only with `--chunks`. For a chunk
 //! id, the output is the same object as in `repair queue`. A trash entry is a [`TrashEntryView`].
-//! `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file.
-//! `off_policy_bytes` counts the moved or cloned data that has yet to be copied to the file's
-//! policy, and `under_protected_bytes` the part of it that has less redundancy until then.
+//! `class_policy` is `{class, cold_class, cold_after_s}`, as in effect for the file. Data that was
+//! moved or cloned from a directory with another policy is copied in the background, so that it is
+//! stored as the file's policy says. `off_policy_bytes` counts the data that waits for this copy,
+//! and `under_protected_bytes` the part of it that has less redundancy until then.
 //!
 //! `verdict` is `good`, `slow`, `at-risk`, `unknown`, `unavailable` or `not-a-file`. `verified_ns`
 //! is the oldest last-scrub time of the file's replicas on the node, or `null` if the

@@ -388,8 +388,8 @@ fn find_record<'a>(info: &'a SubvolumeView, url: &str) -> Option<&'a MirrorView>
     backups.find(|view| view.destination.as_deref() == Some(url))
 }
 
-/// Checks the directory to back up, and opens the repository. Both happen before anything is
-/// changed in the cluster.
+/// Checks the directory to back up, and opens or creates the repository. Only then makes the
+/// directory a subvolume, so that a wrong URL or key changes nothing in the cluster.
 async fn prepare(
     out: Output,
     dfs: &Connection,

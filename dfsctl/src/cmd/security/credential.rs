@@ -118,7 +118,7 @@ pub struct GrantArgs {
 
 impl GrantArgs {
     /// # Errors
-    /// A restriction was given for a role other than client.
+    /// A restriction was given for a role other than client or mirror.
     pub(crate) fn scope(&self) -> Result<AccessScope, CliError> {
         let identity = match self.uid {
             Some(uid) => IdentityMapping::Fixed {

@@ -145,9 +145,9 @@ fn create(context: &Context, args: &CreateKeyArgs) -> Result<(), CliError> {
 
 /// Marks the directory to which an access key is confined with an extended attribute.
 ///
-/// An S3 gateway removes a directory together with its last object, and the access key could not
-/// create this directory again. A gateway keeps a directory that has an extended attribute which
-/// the gateway has not set itself.
+/// An S3 gateway may remove a directory that has no objects left, and the access key could not
+/// create this directory again, because it has no access to the parent. A gateway keeps a directory
+/// that has a `user.` attribute whose name does not start with `user.s3.`.
 async fn keep_directory(dfs: &Connection, path: &SubtreePath) -> Result<(), CliError> {
     // Buckets are never removed implicitly.
     if path.as_str().matches('/').count() < 2 {

@@ -176,8 +176,9 @@ pub(super) fn check_layout(
     Ok(())
 }
 
-/// Refuses directories that work, but are most likely a mistake. A directory that does not exist
-/// yet is not suspicious if it is below `state_dir`.
+/// Refuses directories that work, but are most likely a mistake. One such mistake is a missing
+/// directory that would be created on the root file system, because its disk may not be mounted.
+/// That is accepted below `state_dir`, where the default data directories are.
 pub(super) fn check_file_systems(dirs: &[PathBuf], state_dir: &Path) -> Result<(), CliError> {
     let mounts = mount_table::read().map_err(failed("read", mount_table::TABLE.as_ref()))?;
     let mut devices = Vec::new();

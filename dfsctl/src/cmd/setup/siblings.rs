@@ -19,9 +19,10 @@ use super::{NodeArgs, instance::ServerInstance, machine::Machine, server_config:
 pub(super) struct SiblingNodes(Vec<ServerConfig>);
 
 impl SiblingNodes {
-    /// Returns the configuration of the storage node that `class` selects, and the other nodes. The
-    /// selected node is the machine's first storage node, unless `class` has a configuration file
-    /// of its own, or the first node has already joined with a different class setting.
+    /// Returns the configuration of the storage node that `class` selects, and the other nodes.
+    /// Without a `class`, the selected node is the machine's first storage node. With one, it is
+    /// the node `storage-CLASS` if that has a configuration file or if the first node has already
+    /// joined with a different class setting, and otherwise the first node.
     ///
     /// # Errors
     /// A configuration file cannot be read.

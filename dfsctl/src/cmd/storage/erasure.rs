@@ -1,5 +1,5 @@
-//! Erasure coding for the whole cluster: `erasure status`, and the preview of a change for
-//! `policy`. `erasure set` is a hidden alias of `policy set --cluster`.
+//! Erasure coding for the whole cluster: `erasure status`. `erasure set` is a hidden alias of
+//! `policy set --cluster`.
 //!
 //! JSON: `{erasure, erasure_after_s, pending, bytes_per_s, stripes, data_bytes, parity_bytes,
 //! dead_bytes,

@@ -167,7 +167,8 @@ async fn restore_local(
 }
 
 /// Restores a whole backup to `to`. The directory remains a subvolume, with the snapshot of the
-/// backup. Its next backup to the same repository is therefore incremental.
+/// backup. Its next backup to the same repository is therefore incremental, unless the restore has
+/// omitted damaged files.
 async fn restore_whole(
     out: Output,
     dfs: &Connection,

@@ -162,7 +162,8 @@ impl PolicyEdit {
     }
 
     /// Returns the request that counts both the data that would move and the files that would
-    /// expire; `None` if no class or expiry setting will apply.
+    /// expire; `None` if no class or expiry setting will apply, and the change does not put the
+    /// expiry of nested subvolumes back into effect.
     fn preview_request(&self) -> Option<PreviewPolicyRequest> {
         let expiry = self.after.expiry.or(self.inherited.expiry);
         let count_moves = self.effective_classes().final_class().is_some();
@@ -181,8 +182,8 @@ impl PolicyEdit {
         })
     }
 
-    /// Has the leader check that the storage classes can satisfy the policy. If the expiry changes,
-    /// also lists the files that would expire now.
+    /// Has the leader check that the storage classes can satisfy the policy. If the expiry changes
+    /// or resumes, also lists the files that would expire now.
     pub(super) async fn check_lifecycle(
         &self,
         out: Output,

@@ -66,7 +66,8 @@ pub struct LocatedChunk {
 /// The administrative API of a cluster.
 ///
 /// Requests go to the leader and are retried until the client's deadline, unless a method says
-/// otherwise. No request needs a session. [`AdminClient::send`] sends any unary request; the other
+/// otherwise. The methods open no session, so the caller must open one for a request that names a
+/// session, such as the claim of a mirror. [`AdminClient::send`] sends any unary request; the other
 /// methods add typed ids, pagination or streaming.
 #[derive(Clone)]
 pub struct AdminClient {
@@ -542,8 +543,8 @@ impl AdminClient {
     /// of `secret` is sent.
     ///
     /// # Errors
-    /// `InvalidArgument` if `scope` has restrictions and `role` is not the client role, or the
-    /// deadline expired.
+    /// `InvalidArgument` if `scope` has restrictions and `role` is neither client nor mirror, or
+    /// the deadline expired.
     pub async fn create_token(
         &self,
         secret: &TokenSecret,

@@ -655,8 +655,8 @@ impl Fsck {
             self.query_nodes(&*self.refresh_nodes().await?, &refreshed_chunks)
                 .await
         };
-        // A replica counts as missing only if the metadata listed it both before and after its node
-        // responded. Otherwise a replica that was moved in between would be reported as missing.
+        // Read the metadata once more, and drop the chunks that were deleted or moved while the
+        // nodes were queried. Their former replicas would otherwise be reported as missing.
         let refreshed_chunks = self.retain_recorded(refreshed_chunks).await?;
         let mut findings: Vec<(usize, ChunkFinding)> = settled
             .into_iter()

@@ -2,8 +2,8 @@
 //!
 //! [`restore_snapshot`] walks the snapshot and the live tree side by side, twice. The first pass
 //! removes every entry that differs, and the second creates the missing ones. Usage therefore never
-//! exceeds that of the live tree or of the snapshot, and no file is modified, so a restore also
-//! works near a quota and under the write-once policy.
+//! exceeds the larger of the live tree's and the snapshot's, and the content of no file is
+//! modified, so a restore also works near a quota and under the write-once policy.
 //!
 //! Every step depends only on the two trees, so an interrupted restore is completed by repeating
 //! it. Memory use is one page per directory level, plus two inode numbers per hard-linked file.

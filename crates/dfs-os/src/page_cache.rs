@@ -6,7 +6,9 @@ use std::{fs::File, ops::Range, os::fd::AsRawFd as _};
 const SYS_CACHESTAT: libc::c_long = 451;
 
 /// Returns whether all of `range` of `file` is in the page cache. Unlike a read, this never starts
-/// any I/O. Returns `false` on kernels before Linux 6.5.
+/// any I/O. Returns `false` on kernels before Linux 6.5. The test compares the size of the cached
+/// pages with the length of `range`, so it can overlook one missing page if `range` is not aligned
+/// to pages.
 #[must_use]
 pub fn contains(file: &File, range: Range<u64>) -> bool {
     let request: [u64; 2] = [range.start, range.end.saturating_sub(range.start)];

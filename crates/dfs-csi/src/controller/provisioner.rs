@@ -8,7 +8,8 @@
 //! records and the cluster, so repeating an interrupted call completes it.
 //!
 //! - **Creating a volume** writes its record as [`VolumeState::Creating`], builds the subvolume,
-//!   and then marks the record as ready. No other call sees the volume before that.
+//!   and then marks the record as ready. Until then, only calls that create or delete the volume
+//!   see it.
 //! - **Deleting a volume** first renames its record to [`Layout::deleted_record`], which frees the
 //!   name atomically. A snapshot cannot outlive its subvolume, so an empty subvolume and the
 //!   renamed record remain until the last snapshot is deleted.
@@ -443,8 +444,8 @@ impl Provisioner {
         }
         optional(self.dfs.remove_dir_all(&path).await)?;
         failpoint::hit(Failpoint::CsiDirectoryRemoved);
-        // The subvolume is gone, so files left in the trash would follow the cluster's policy, such
-        // as its trash retention, instead of the volume's.
+        // Delete the removed files from the trash. The subvolume is gone, so they would stay there
+        // for the cluster's trash retention, even if the volume's was shorter.
         self.empty_trash(&path).await?;
         optional(self.dfs.remove_file(&record_path).await)?;
         tracing::info!(%id, "removed the directory of the volume");

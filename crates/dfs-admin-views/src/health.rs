@@ -1071,8 +1071,8 @@ fn check_repositories(checks: &mut CheckList, status: &ClusterStatusResponse) {
                 CheckCode::RepositoryUnverified,
                 &path,
                 format!("{subject} was last verified: {age}"),
-                "check the log of `dfsctl worker`, which does the verification; a worker of an older \
-                 release may skip it, and must be upgraded",
+                "check the log of `dfsctl worker`, which does the verification; a worker of \
+                 release 0.2.0 does not verify, and must be upgraded",
             );
         }
     }

@@ -20,6 +20,9 @@ pub(super) fn expected_logs(mode: FaultMode) -> ExpectedLogs {
         "No space left",
         "the disk is full",
         "Input/output error",
+        // A disk is offline while its damaged segment index is rebuilt, and it may be the only disk
+        // of its node. The preceding line gives the cause of the failure, and is still checked.
+        "every disk of this node has failed",
         "the FUSE server died; restarting it",
         // A mount that starts during a fault may not reach the cluster. It is started again.
         "cannot reach the cluster",

@@ -8,7 +8,8 @@ supported_systems=(dfs-deployed)
 default_systems=(dfs-deployed)
 
 run_benchmark() {
-    local profiles=$TARGET/bench/instructions operations=300
+    # With fewer operations, the counts of two runs can differ by more than 3 %.
+    local profiles=$TARGET/bench/instructions operations=1000
     [ "$scale" = full ] || operations=10
     need_pkg valgrind valgrind
     need_pkg ip iproute2

@@ -102,9 +102,13 @@ for version in "${versions[@]}"; do
     [ -d "$kernel" ] || download_kernel "$version" "$kernel"
     make_initramfs "$kernel" >"$dir/initramfs.cpio"
     # KVM would be faster, but in some virtual machines it is offered and then hangs the guest.
-    timeout -k 10 3h qemu-system-x86_64 -accel tcg -cpu Westmere -smp 1 -m 4G \
+    # With -icount, the guest's clock advances by one nanosecond for each instruction, however slow or busy this machine is.
+    # By the real clock, the emulated servers would miss their heartbeats, and the tests would fail with timeouts.
+    # With norandmaps, all processes of a program have the same addresses, which makes the emulation faster.
+    timeout -k 10 3h qemu-system-x86_64 -accel tcg -icount shift=0 -cpu Westmere -smp 1 -m 4G \
         -nodefaults -display none -serial stdio -no-reboot \
-        -kernel "$kernel"/boot/vmlinuz-* -initrd "$dir/initramfs.cpio" -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' \
+        -kernel "$kernel"/boot/vmlinuz-* -initrd "$dir/initramfs.cpio" \
+        -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off norandmaps' \
         -virtfs local,path=/,mount_tag=root,readonly=on,security_model=none,multidevs=remap </dev/null |
         sed --unbuffered 's/\r//g' | tee "$dir/console"
     grep -qx 'the tests have passed' "$dir/console" || die "the tests have not passed on Linux $version"

@@ -21,8 +21,8 @@ jobs:
       - name: Install Rust
         # The oldest supported version, so that a new release of clippy cannot fail an unchanged tree.
         run: |
-          rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt
+          rustup default 1.100
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

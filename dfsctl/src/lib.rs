@@ -44,7 +44,6 @@ pub fn command() -> clap::Command {
 }
 
 /// Runs a command line, which includes the program's name, and returns the exit code.
-#[must_use]
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let has_token = args
         .iter()

@@ -10,8 +10,8 @@ TARGET=${CARGO_TARGET_DIR:-target}
 # The cargo profile: dev, checked, release or dist (see Cargo.toml). Scripts inherit it from the script that calls them.
 export BUILD_PROFILE=${BUILD_PROFILE:-release}
 BIN=$TARGET/${BUILD_PROFILE/#dev/debug}
-# Makes cargo build the S3 gateway too. Its library s3s declares a newer Rust than it needs.
-GATEWAY=(--features dfs-s3/gateway --ignore-rust-version)
+# Makes cargo build the S3 gateway too.
+GATEWAY=(--features dfs-s3/gateway)
 cd "$ROOT"
 
 # Prints a heading.
@@ -94,7 +94,7 @@ install_servers() (
 need_toolchain() {
     # shellcheck disable=SC1091 # written by rustup, if at all
     have cargo || [ ! -f "$HOME/.cargo/env" ] || . "$HOME/.cargo/env"
-    have cargo || die "no Rust toolchain: install one from https://rustup.rs (rustc 1.95 or newer)"
+    have cargo || die "no Rust toolchain: install one from https://rustup.rs (rustc 1.100 or newer)"
     # The linker, and the compiler for the few parts that are not written in Rust.
     need_pkg cc gcc
     [ -e "$(cc -print-file-name=crt1.o)" ] || install_pkg libc6-dev

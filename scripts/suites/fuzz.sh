@@ -26,8 +26,7 @@ flags="--cfg fuzzing -Cpasses=sancov-module"
 for option in level=4 inline-8bit-counters pc-table trace-compares; do
     flags+=" -Cllvm-args=-sanitizer-coverage-$option"
 done
-# The S3 library s3s declares a newer Rust than it needs.
-RUSTFLAGS=$flags cargo build --manifest-path tests/fuzz/Cargo.toml --ignore-rust-version --target "$host" \
+RUSTFLAGS=$flags cargo build --manifest-path tests/fuzz/Cargo.toml --target "$host" \
     --target-dir "$out" "${bins[@]}"
 
 # The targets http, wal and segment sync files, which costs nothing in memory.

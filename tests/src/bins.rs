@@ -73,7 +73,7 @@ fn build(target: &Path) -> Result<()> {
     cargo
         .current_dir(repository())
         .args(["build", "--workspace", "--bins", "--profile", PROFILE])
-        .args(["--features", "dfs-s3/gateway", "--ignore-rust-version"])
+        .args(["--features", "dfs-s3/gateway"])
         .arg("--target-dir")
         .arg(target);
     // Cargo has set these for the test. Build scripts watch some of them, so the next ordinary

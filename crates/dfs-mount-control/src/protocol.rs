@@ -198,7 +198,7 @@ pub enum CacheMode {
 }
 
 /// Where the data of reads came from, since the process started. The fields are those of
-/// [`dfs_client::ReadStats`].
+/// `dfs_client::ReadStats`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReadReport {
     /// Read requests sent to storage nodes.

@@ -89,24 +89,29 @@ macro_rules! number_id {
 bytes_id!(
     /// A random 128-bit identifier without a more specific type, for example of a client or of a
     /// data directory.
-    Uuid, 16
+    Uuid,
+    16
 );
 bytes_id!(
     /// Permanent identifier of a cluster, stored in the identity file of every data directory.
-    ClusterId, 16
+    ClusterId,
+    16
 );
 bytes_id!(
     /// Identifies the chunks that one writer uploads for one commit: the inode number (big endian)
     /// followed by 64 random bits. Never reused.
-    UploadId, 16
+    UploadId,
+    16
 );
 bytes_id!(
     /// Identifies a stripe of erasure-coded chunks. It is the [`UploadId`] of the parity chunks.
-    StripeId, 16
+    StripeId,
+    16
 );
 bytes_id!(
     /// Identifies a credential: the first 16 bytes of the SHA-256 of its public key.
-    CredentialId, 16
+    CredentialId,
+    16
 );
 number_id!(
     /// Inode number, stable for the life of the file and never reused.
@@ -120,25 +125,30 @@ number_id!(
     ///
     /// The number of an inode in a snapshot and the id of a chunk both contain only the low 48 bits
     /// of the original number. That is why the group is within these bits.
-    InodeId, u64
+    InodeId,
+    u64
 );
 number_id!(
     /// Id of a storage node, assigned by the metadata leader at its first registration and never
     /// reused.
-    NodeId, u32
+    NodeId,
+    u32
 );
 number_id!(
     /// A client session.
-    SessionId, u64
+    SessionId,
+    u64
 );
 
 number_id!(
     /// A subvolume: a directory tree with its own snapshots, quota and policy. Never reused.
-    SubvolumeId, u32
+    SubvolumeId,
+    u32
 );
 number_id!(
     /// A snapshot of a subvolume. Ids ascend across all subvolumes and are never reused.
-    SnapshotId, u32
+    SnapshotId,
+    u32
 );
 
 /// A Raft group that stores a part of the namespace and assigns its inode numbers. A cluster

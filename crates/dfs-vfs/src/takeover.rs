@@ -122,8 +122,9 @@ impl LastAttr {
 fn pack(kind: u8, fields: &[u64]) -> Record {
     let mut record = [0; RECORD_BYTES];
     record[0] = kind;
-    for (slot, field) in record[8..].chunks_exact_mut(8).zip(fields) {
-        slot.copy_from_slice(&field.to_le_bytes());
+    let (slots, _) = record[8..].as_chunks_mut();
+    for (slot, field) in slots.iter_mut().zip(fields) {
+        *slot = field.to_le_bytes();
     }
     record
 }

@@ -111,7 +111,12 @@ pub fn decode(footer: &[u8], id: ChunkId, file_size: u64) -> Result<ChunkInfo, F
         upload_id: UploadId(trailer[64..80].try_into().expect("16 bytes")),
         length: number(trailer, 16),
         sha256: trailer[80..112].try_into().expect("32 bytes"),
-        block_crcs: table.chunks_exact(4).map(|crc| number(crc, 0)).collect(),
+        block_crcs: table
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|crc| number(crc, 0))
+            .collect(),
     })
 }
 

@@ -224,7 +224,7 @@ impl SpaceTracker {
 
 /// Subtracts `amount` from `counter`, down to zero at most.
 pub(super) fn saturating_sub(counter: &AtomicU64, amount: u64) {
-    let _ = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
+    let _ = counter.try_update(Ordering::Relaxed, Ordering::Relaxed, |current| {
         Some(current.saturating_sub(amount))
     });
 }

@@ -324,7 +324,7 @@ impl<'a> StreamMemory<'a> {
                 "cannot allocate memory for the read before its deadline",
             )
         })?;
-        self.waiting = Some(shared).filter(|_| !is_shared);
+        self.waiting = (!is_shared).then_some(shared);
         let length = if is_shared {
             requested_bytes
         } else {

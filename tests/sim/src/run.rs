@@ -447,9 +447,9 @@ impl Run {
             }),
         };
         self.violations.extend(outcome.err());
-        for at in 0..self.cluster.processes.len() {
-            *self.cluster.processes[at].probe() = crate::cluster::ProcessProbe::default();
-            world.kill(self.cluster.processes[at].node, true);
+        for process in &self.cluster.processes {
+            *process.probe() = crate::cluster::ProcessProbe::default();
+            world.kill(process.node, true);
         }
     }
 

@@ -12,7 +12,7 @@
 )]
 
 use std::{
-    ffi::CStr,
+    ffi::{CStr, VaList},
     os::{
         fd::RawFd,
         raw::{c_char, c_int, c_long, c_uint, c_void},
@@ -211,18 +211,33 @@ fn open_at(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
     opened.unwrap_or_else(open)
 }
 
-#[unsafe(no_mangle)]
-extern "C" fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    open_at(path, flags, mode)
+/// Returns the mode argument of open(2), which the caller passes only if it may create a file.
+///
+/// # Safety
+/// `rest` holds the arguments after `flags` in a call of open(2).
+unsafe fn creation_mode(flags: c_int, mut rest: VaList<'_>) -> mode_t {
+    if flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE {
+        // SAFETY: open(2) requires a mode with these flags.
+        unsafe { rest.next_arg() }
+    } else {
+        0
+    }
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    open_at(path, flags, mode)
+unsafe extern "C" fn open64(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    // SAFETY: this function has the arguments of open(2).
+    open_at(path, flags, unsafe { creation_mode(flags, rest) })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn close(fd: RawFd) -> c_int {
+unsafe extern "C" fn open(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+    // SAFETY: this function has the arguments of open(2).
+    open_at(path, flags, unsafe { creation_mode(flags, rest) })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn close(fd: RawFd) -> c_int {
     World::on_files(|world| world.disks().closed(fd));
     // SAFETY: the system call has the signature of this function.
     unsafe { libc::syscall(libc::SYS_close, fd) as c_int }
@@ -252,7 +267,7 @@ fn before_write(fd: RawFd, offset: Option<u64>, length: u64) -> WriteDecision {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn write(fd: RawFd, buffer: *const c_void, length: size_t) -> ssize_t {
+unsafe extern "C" fn write(fd: RawFd, buffer: *const c_void, length: size_t) -> ssize_t {
     match before_write(fd, None, length as u64) {
         // SAFETY: the system call has the signature of this function.
         WriteDecision::Proceed => unsafe {

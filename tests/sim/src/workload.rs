@@ -1121,7 +1121,7 @@ impl WorkloadClient {
         let bytes = self.mount.read_file(original).await?.bytes;
         drop(exclusive);
         let cell_index = self.index_below(CELLS);
-        if let Some(cell) = bytes.chunks_exact(CELL_BYTES).nth(cell_index) {
+        if let Some(cell) = bytes.as_chunks::<CELL_BYTES>().0.get(cell_index) {
             let (_, copy) = self.new_file(cell).await?;
             let offset = cell_offset(cell_index);
             self.shared.lock().cell_copies.push(CellCopy {

@@ -67,7 +67,7 @@ impl ClusterClock {
         let next_timestamp = |last_ns: i64| now_ns.max(last_ns.saturating_add(1));
         let (Ok(last_ns) | Err(last_ns)) =
             self.last_ns
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_ns| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |last_ns| {
                     Some(next_timestamp(last_ns))
                 });
         next_timestamp(last_ns)
@@ -92,7 +92,7 @@ impl ClusterClock {
         // Keep the current offset if it is within the new bounds: it may be more precise.
         let _ = self
             .offset_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |offset_ns| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |offset_ns| {
                 (!(min_offset..=max_offset).contains(&offset_ns)).then_some(min_offset)
             });
     }

@@ -78,7 +78,7 @@ impl LogProgress {
                 .filter(|sum| *sum <= LOGGED_BYTES_MAX)
         };
         self.bytes
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, add)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, add)
             .is_ok()
     }
 

@@ -81,7 +81,7 @@ pub(crate) fn step(
         // The versions of a file are adjacent in the history, and most have the same extent map.
         let is_repeated = previous.replace((map, inode.subvolume)) == Some((map, inode.subvolume));
         let linked = match version {
-            RecordVersion::Current(ino) => Some(ino).filter(|_| inode.nlink > 0),
+            RecordVersion::Current(ino) => (inode.nlink > 0).then_some(ino),
             RecordVersion::Old(..) if is_repeated => continue,
             RecordVersion::Old(..) => None,
         };

@@ -463,7 +463,7 @@ impl SubvolumeFixture {
     /// Runs the pending sweep, in the smallest possible steps.
     fn sweep(&mut self) {
         let requested = self.sweeps_requested();
-        let mut next = Some(SweepPosition::default()).filter(|_| requested > 0);
+        let mut next = (requested > 0).then(SweepPosition::default);
         while let Some(position) = next {
             let mut update = v1::LogClonedFiles::default();
             let view = self.fixture.state.chunks().cloned_files();

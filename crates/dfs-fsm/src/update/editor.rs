@@ -267,8 +267,8 @@ impl BlockSpan {
     /// The first and the last block, if the ranges cover them only in part. No block is returned
     /// twice.
     fn edges(&self) -> impl Iterator<Item = u64> {
-        let partial_last = Some(self.end / FILE_BLOCK_BYTES)
-            .filter(|_| !self.end.is_multiple_of(FILE_BLOCK_BYTES))
+        let partial_last = (!self.end.is_multiple_of(FILE_BLOCK_BYTES))
+            .then_some(self.end / FILE_BLOCK_BYTES)
             .filter(|last| Some(*last) != self.partial_first);
         self.partial_first.into_iter().chain(partial_last)
     }

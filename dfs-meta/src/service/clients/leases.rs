@@ -333,7 +333,7 @@ pub(crate) fn add_leases(
             // look the file up again anyway, so a lease on the inode would only delay other
             // clients.
             let is_useful = names.is_empty() || parent.is_none_or(|dir| !granter.is_contended(dir));
-            changed.lease = grant_inode(Some(&granter).filter(|_| is_useful), ino, parent);
+            changed.lease = grant_inode(is_useful.then_some(&granter), ino, parent);
             changed.attr = (changed.lease != 0).then(|| (&attr).into());
             is_all_leased &= changed.lease != 0;
             if is_batch && changed.lease == 0 {

@@ -1002,16 +1002,16 @@ async fn fully_corrupt_chunk_is_missing_but_keeps_its_record() {
     let mut client = TestClient::open(&cluster, 1).await;
     let mut nodes = FakeStorageNodes::start(&cluster, 3).await;
     let (_, chunk) = nodes.store(&mut client, "f", 3).await;
-    for at in 0..3 {
-        nodes.0[at].corrupt.insert(chunk);
-        let report = corruption(chunk, nodes.0[at].id, false);
+    for node in &mut nodes.0[..3] {
+        node.corrupt.insert(chunk);
+        let report = corruption(chunk, node.id, false);
         client
             .meta
             .report_corruption(report)
             .await
             .expect("accepted");
         // A real node would not send a corrupt replica.
-        nodes.0[at].ignores_repair_jobs = true;
+        node.ignores_repair_jobs = true;
     }
     nodes
         .until(&cluster, &[], |status| {

@@ -256,10 +256,8 @@ pub(super) fn decode_header(bytes: &[u8], salt: u64, offset: u32) -> Option<Reco
     let id = ChunkId(take_array(&mut fields));
     let upload_id = UploadId(take_array(&mut fields));
     let sha256 = take_array(&mut fields);
-    let block_crcs = header[FIXED_HEADER_BYTES..]
-        .chunks_exact(4)
-        .map(|mut crc| crc.get_u32_le())
-        .collect();
+    let (crcs, _) = header[FIXED_HEADER_BYTES..].as_chunks();
+    let block_crcs = crcs.iter().copied().map(u32::from_le_bytes).collect();
     Some(RecordHeader {
         info: ChunkInfo {
             id,

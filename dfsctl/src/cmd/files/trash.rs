@@ -506,7 +506,7 @@ async fn find(
     let absolute = [b"/", &path[..]].concat();
     let file = match stat_path(dfs, &path, "cannot find").await {
         // Former content of a hard-linked file may be in the trash under another path.
-        Ok(attr) => Some(attr.ino).filter(|_| attr.kind == FileKind::File && attr.nlink > 1),
+        Ok(attr) => (attr.kind == FileKind::File && attr.nlink > 1).then_some(attr.ino),
         // A path that does not exist is the usual case.
         Err(_) => None,
     };

@@ -244,7 +244,7 @@ impl FileDiagnosis {
 
         // Former content of a hard-linked file may be in the trash under another path, so also
         // search by inode.
-        let hard_linked_ino = Some(diagnosis.attr.ino).filter(|_| diagnosis.attr.nlink > 1);
+        let hard_linked_ino = (diagnosis.attr.nlink > 1).then_some(diagnosis.attr.ino);
         diagnosis.trash = trash::former_content(
             dfs,
             &trash::TrashSelection::ALL,

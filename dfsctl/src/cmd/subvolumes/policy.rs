@@ -236,12 +236,16 @@ impl RemoveArgs {
             replicas: policy.replicas.filter(|_| !self.replicas),
             write_once: policy.write_once && !self.write_once,
             trash_retention_ns: policy.trash_retention_ns.filter(|_| !self.trash_retention),
-            erasure: Some(policy.erasure)
-                .filter(|_| !self.erasure)
-                .unwrap_or_default(),
-            classes: Some(policy.classes)
-                .filter(|_| !self.class)
-                .unwrap_or_default(),
+            erasure: if self.erasure {
+                Default::default()
+            } else {
+                policy.erasure
+            },
+            classes: if self.class {
+                Default::default()
+            } else {
+                policy.classes
+            },
             expiry: policy.expiry.filter(|_| !self.expire_after),
         }
     }

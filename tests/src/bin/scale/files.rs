@@ -166,8 +166,10 @@ impl ScaleRun {
         }
         if share == VictimShare::All {
             // A chunk is on three neighbors in this list.
-            let triples = node_ids[1..].chunks_exact(2);
-            let triples = triples.flat_map(|pair| [node_ids[0], pair[0], pair[1]]);
+            let (pairs, _) = node_ids[1..].as_chunks();
+            let triples = pairs
+                .iter()
+                .flat_map(|&[second, third]| [node_ids[0], second, third]);
             node_ids = triples.collect();
         }
         let keys = Credentials::load(&cluster.credentials_file(FIRST))?.capability_keys();

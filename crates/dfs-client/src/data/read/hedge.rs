@@ -67,7 +67,7 @@ impl HedgePolicy {
     pub(crate) fn record(&self, bytes: usize, latency: Duration) {
         let _ = self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
                 (credit < HEDGE_BURST * HEDGE_COST).then_some(credit + 1)
             });
         self.samples_for_size(bytes).record(latency);
@@ -96,7 +96,7 @@ impl HedgePolicy {
     /// Consumes the credit for one hedge. Returns false if there is not enough.
     pub(crate) fn try_acquire_credit(&self) -> bool {
         self.credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit: u32| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |credit: u32| {
                 credit.checked_sub(HEDGE_COST)
             })
             .is_ok()

@@ -62,8 +62,8 @@ pub(super) fn select(
     }
     remove_dominant(&mut extents, &bytes_in_window, thresholds);
 
-    let fragments_needed = (total_bytes(&extents) / thresholds.bytes_per_fragment.get())
-        .max(thresholds.fragments_min.get());
+    let fragments_needed =
+        (total_bytes(&extents) / thresholds.bytes_per_fragment).max(thresholds.fragments_min.get());
     if fragments(&extents) < fragments_needed {
         // The window is not fragmented enough, so only dead space can justify a copy. Leave out the
         // healthy chunks that also have extents outside this window: copying a part of such a chunk

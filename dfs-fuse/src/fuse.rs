@@ -27,7 +27,6 @@ use std::{
     os::unix::ffi::OsStrExt as _,
     path::Path,
     sync::{Arc, atomic::AtomicBool},
-    time::SystemTime,
 };
 
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
@@ -37,11 +36,11 @@ use dfs_vfs::{
     OpenReply, WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
 };
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
-    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
-    TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner,
+    ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
+    ReplyXattr, Request, RequestId, SecurityContext, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 use futures::FutureExt as _;
 
@@ -55,7 +54,8 @@ pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME
 pub(crate) use inflight::BlockedRequest;
 pub(crate) use notify::KernelNotifier;
 
-/// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count.
+/// Maximum bytes copied per copy_file_range(2) request, whose reply has a 32-bit count on most
+/// kernels.
 const COPY_BYTES_MAX: u64 = 2 << 30;
 /// Maximum number of concurrent background requests (read-ahead, release) in the reply to
 /// `FUSE_INIT`. A server that takes over the mount must produce the same reply, so the number
@@ -107,10 +107,10 @@ pub(crate) struct FuseAdapter {
     visibility: Visibility,
 }
 
-/// The lock operation that `l_type` and the `sleep` flag of a request select.
-fn lock_operation(lock_type: i32, sleep: bool) -> Operation {
+/// The lock operation that the lock type and the `sleep` flag of a request select.
+fn lock_operation(lock_type: LockType, sleep: bool) -> Operation {
     match (lock_type, sleep) {
-        (libc::F_UNLCK, _) => Operation::Unlock,
+        (LockType::Unlock, _) => Operation::Unlock,
         (_, true) => Operation::SetlkWait,
         (_, false) => Operation::Setlk,
     }
@@ -270,6 +270,10 @@ impl FuseAdapter {
 
 impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // fuser requests these by default, but earlier releases did not, and a server can take over
+        // a mount only if it negotiates the same features. With ASYNC_DIO, the parts of one direct
+        // append could also arrive out of order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO | InitFlags::FUSE_SETXATTR_EXT);
         // WRITEBACK_CACHE would hide write errors from applications. Without AUTO_INVAL_DATA and
         // EXPLICIT_INVAL_DATA, the kernel drops cached pages by itself only when it sees a new
         // size, so that a reader does not get the zeros behind the old end of the file.
@@ -393,7 +397,6 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         ino: INodeNo,
         _fh: Option<FileHandle>,
-        _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -416,27 +419,18 @@ impl Filesystem for FuseAdapter {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        requested: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let size = requested.size;
         let change = SetAttr {
-            mode: mode.map(|mode| mode & 0o7777),
-            uid,
-            gid,
-            atime: atime.map(convert::set_time),
-            mtime: mtime.map(convert::set_time),
+            mode: requested.mode.map(convert::mode),
+            uid: requested.uid,
+            gid: requested.gid,
+            atime: requested.atime.map(convert::set_time),
+            mtime: requested.mtime.map(convert::set_time),
         };
         let fs = Arc::clone(&self.fs);
         let caller = convert::caller(req);
@@ -468,16 +462,18 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let request = self.begin(Operation::Mknod, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        let kind = convert::node_kind(mode);
+        let kind = convert::node_kind(kind);
         let work = async move {
             let kind = kind.ok_or(Error::InvalidArgument("file type"))?;
             fs.mknod(
@@ -485,8 +481,8 @@ impl Filesystem for FuseAdapter {
                 &entry,
                 MknodOptions {
                     kind,
-                    mode: mode & 0o7777,
-                    umask,
+                    mode: convert::mode(mode),
+                    umask: convert::mode(umask),
                     uid: owner.uid,
                     gid: owner.gid,
                     rdev,
@@ -504,9 +500,10 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let request = self.begin(Operation::Mkdir, parent, req).with_name(entry);
@@ -516,7 +513,8 @@ impl Filesystem for FuseAdapter {
         self.dispatcher.run(
             request,
             self.changing(&[(parent, None)], async move {
-                fs.mkdir(fs.inode(parent.0), &entry, mode, caller).await
+                fs.mkdir(fs.inode(parent.0), &entry, convert::mode(mode), caller)
+                    .await
             }),
             self.entry_reply(req, parent, reply),
         );
@@ -557,6 +555,7 @@ impl Filesystem for FuseAdapter {
         link: &OsStr,
         target: &Path,
         _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let request = self.begin(Operation::Symlink, parent, req).with_name(link);
@@ -684,23 +683,30 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         parent: INodeNo,
         entry: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let request = self.begin(Operation::Create, parent, req).with_name(entry);
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
-        let open = OpenMode::from_flags(flags);
+        let open = OpenMode::from_flags(flags.0);
         let caller = convert::creator(req, umask);
         self.run_create(
             request,
             async move {
-                fs.create(fs.inode(parent.0), &entry, mode, open, caller)
-                    .await
+                fs.create(
+                    fs.inode(parent.0),
+                    &entry,
+                    convert::mode(mode),
+                    open,
+                    caller,
+                )
+                .await
             },
             reply,
         );
@@ -710,19 +716,23 @@ impl Filesystem for FuseAdapter {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let fs = Arc::clone(&self.fs);
-        let open = OpenMode::from_flags(flags);
+        let open = OpenMode::from_flags(flags.0);
         let caller = convert::creator(req, umask);
         self.run_create(
             self.begin(Operation::Tmpfile, parent, req).with_entries(),
-            async move { fs.tmpfile(fs.inode(parent.0), mode, open, caller).await },
+            async move {
+                fs.tmpfile(fs.inode(parent.0), convert::mode(mode), open, caller)
+                    .await
+            },
             reply,
         );
     }
@@ -847,18 +857,18 @@ impl Filesystem for FuseAdapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        lock_type: LockType,
         reply: ReplyLock,
     ) {
         let request = LockRequest {
             // Only fcntl(2) can query for a conflicting lock; flock(2) cannot.
             class: LockClass::Record,
             owner: lock_owner.0,
-            kind: convert::lock_mode(typ),
+            kind: convert::lock_mode(lock_type),
             start,
             end,
-            pid,
+            // A query takes no lock, so it has no holder to report.
+            pid: 0,
         };
         let fs = Arc::clone(&self.fs);
         let work = async move { fs.test_lock(fs.inode(ino.0), request).await };
@@ -872,7 +882,7 @@ impl Filesystem for FuseAdapter {
                     convert::lock_type(conflict.kind),
                     conflict.pid,
                 ),
-                Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+                Ok(None) => reply.locked(start, end, LockType::Unlock, 0),
                 Err(errno) => reply.error(errno),
             },
         );
@@ -886,7 +896,7 @@ impl Filesystem for FuseAdapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -894,12 +904,12 @@ impl Filesystem for FuseAdapter {
         let lock = LockRequest {
             class: LockClass::Record,
             owner: lock_owner.0,
-            kind: convert::lock_mode(typ),
+            kind: convert::lock_mode(lock_type),
             start,
             end,
             pid,
         };
-        let request = self.begin(lock_operation(typ, sleep), ino, req);
+        let request = self.begin(lock_operation(lock_type, sleep), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -909,7 +919,7 @@ impl Filesystem for FuseAdapter {
         ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -917,12 +927,12 @@ impl Filesystem for FuseAdapter {
         let lock = LockRequest {
             class: LockClass::Flock,
             owner: lock_owner.0,
-            kind: convert::lock_mode(typ),
+            kind: convert::lock_mode(lock_type),
             start: 0,
             end: LOCK_RANGE_END,
             pid,
         };
-        let request = self.begin(lock_operation(typ, sleep), ino, req);
+        let request = self.begin(lock_operation(lock_type, sleep), ino, req);
         self.change_lock(request, fh, lock, reply);
     }
 
@@ -1025,20 +1035,18 @@ impl Filesystem for FuseAdapter {
                         return false;
                     };
                     let name = OsStr::from_bytes(entry.name);
-                    let mut attr = convert::attr(&fs, &found.attr);
+                    let attr = convert::attr(&fs, &found.attr);
                     if name != "." && name != ".." {
                         // The kernel will send no lookup for these entries, so record their
                         // directory for the load report here.
                         load.record_parent(entry.ino, dir);
                         if !fs.admit_listed(ino.0, &found.attr) {
-                            // The kernel must not cache this entry. Given an invalid size, it lists
-                            // the name but creates no dentry. The node id 0 has the same effect,
-                            // but fuser would also report 0 as `d_ino`.
-                            attr.size = u64::MAX;
+                            // The kernel must not cache this entry. Without attributes, it lists
+                            // the name but creates no dentry.
+                            return reply.add_without_attr(attr.ino, entry.next, attr.kind, name);
                         }
                     }
                     reply.add(
-                        INodeNo(fs.numbering().number(entry.ino)),
                         entry.next,
                         name,
                         &found.attr_ttl.min(found.entry_ttl),
@@ -1090,7 +1098,8 @@ impl Filesystem for FuseAdapter {
         );
     }
 
-    // As of Linux 7.3, the kernel sends this request only to virtiofs and fuseblk servers.
+    // The kernel sends this request only to virtiofs and fuseblk servers, unless FUSE_HAS_SYNCFS is
+    // negotiated, which `init` does not do.
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
@@ -1118,8 +1127,9 @@ impl Filesystem for FuseAdapter {
         ino: INodeNo,
         key: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let request = self.begin(Operation::Setxattr, ino, req).with_xattr(key);
@@ -1127,8 +1137,8 @@ impl Filesystem for FuseAdapter {
         let key = name(key);
         let value = value.to_vec();
         let mode = XattrSetMode {
-            create: flags & libc::XATTR_CREATE != 0,
-            replace: flags & libc::XATTR_REPLACE != 0,
+            create: flags.contains(XattrFlags::XATTR_CREATE),
+            replace: flags.contains(XattrFlags::XATTR_REPLACE),
         };
         let caller = convert::caller(req);
         let work = async move {
@@ -1202,14 +1212,14 @@ impl Filesystem for FuseAdapter {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let fs = Arc::clone(&self.fs);
         let caller = convert::caller(req);
         let work = async move {
-            let fallocate_mode =
-                FallocateMode::from_mode(mode).ok_or(Error::Unsupported("this fallocate mode"))?;
+            let fallocate_mode = FallocateMode::from_mode(mode.bits())
+                .ok_or(Error::Unsupported("this fallocate mode"))?;
             fs.allocate(fh.0, offset, length, fallocate_mode, caller)
                 .await
         };
@@ -1226,27 +1236,21 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let fs = Arc::clone(&self.fs);
-        let work = async move {
-            let seek_target = match whence {
-                libc::SEEK_DATA => Seek::Data,
-                libc::SEEK_HOLE => Seek::Hole,
-                _ => return Err(Error::InvalidArgument("whence")),
-            };
-            let offset = u64::try_from(offset).map_err(|_| Error::SeekOutOfRange)?;
-            fs.seek(fh.0, offset, seek_target).await
+        let target = match whence {
+            Whence::Data => Seek::Data,
+            Whence::Hole => Seek::Hole,
         };
+        let work = async move { fs.seek(fh.0, offset, target).await };
         self.dispatcher.run(
             self.begin(Operation::Lseek, ino, req),
             work,
             |outcome| match outcome {
-                Ok(at) => {
-                    reply.offset(i64::try_from(at).expect("files are shorter than 2^63 bytes"))
-                }
+                Ok(at) => reply.offset(at),
                 Err(errno) => reply.error(errno),
             },
         );
@@ -1263,7 +1267,7 @@ impl Filesystem for FuseAdapter {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let fs = Arc::clone(&self.fs);
         let caller = convert::caller(req);
@@ -1279,9 +1283,7 @@ impl Filesystem for FuseAdapter {
                 .with_range(offset_in, len),
             work,
             |outcome| match outcome {
-                Ok(BytesCopied(copied)) => {
-                    reply.written(u32::try_from(copied).expect("at most COPY_BYTES_MAX"))
-                }
+                Ok(BytesCopied(copied)) => reply.copied(copied),
                 Err(errno) => reply.error(errno),
             },
         );

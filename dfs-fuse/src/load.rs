@@ -19,7 +19,7 @@ use dfs_types::{
     },
 };
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::{sync::Notify, time::sleep};
 
 /// Maximum number of directories that are counted in one interval. Operations in further

@@ -17,7 +17,7 @@ use dfs_types::{
     credential::{AccessScope, Credential, Role},
     erasure::Stripe,
 };
-use rand::Rng as _;
+use rand::RngExt as _;
 use tonic::{Request, Streaming};
 
 /// An S3 access key, without its secret.

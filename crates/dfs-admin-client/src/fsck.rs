@@ -44,7 +44,7 @@ use dfs_rpc::{
 };
 use futures::{StreamExt as _, future, stream};
 use parking_lot::{Mutex, MutexGuard};
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use serde::{Serialize, Serializer};
 
 use crate::{AdminClient, LocatedChunk};

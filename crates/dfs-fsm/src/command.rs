@@ -186,18 +186,6 @@ pub fn feature_version_of(op: &Op) -> u32 {
     }
 }
 
-/// Decodes a value that occupies all of `bytes`. Postcard alone ignores trailing bytes, such as a
-/// field added by another release.
-///
-/// # Errors
-/// The bytes are not exactly one value of type `T`.
-pub fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> postcard::Result<T> {
-    match postcard::take_from_bytes(bytes)? {
-        (value, []) => Ok(value),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
-    }
-}
-
 /// One Raft log entry: a batch of commands with the time needed to apply them
 /// deterministically.
 #[derive(Clone, PartialEq, Debug)]

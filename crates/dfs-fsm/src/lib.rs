@@ -77,7 +77,7 @@ mod view;
 pub use command::{
     ApplyResult, Command, CommandBatch, CommandReply, DecodeError, EXCLUSIVE_NAMES_VERSION,
     FEATURE_VERSION_MAX, LIFECYCLE_VERSION, RESCUE_VERSION, RULE_SUBVOLUMES_VERSION,
-    SESSION_MARKS_VERSION, compaction_command, decode_exact, feature_version_of,
+    SESSION_MARKS_VERSION, compaction_command, feature_version_of,
     feature_version_of_mirror_change,
 };
 pub use components::{

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// Shape of a retry schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

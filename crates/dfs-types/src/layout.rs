@@ -30,7 +30,7 @@ pub const CHUNK_SIZE_MAX: u32 = 64 << 20;
 pub const PACKED_BYTES_LIMIT: u32 = 256 << 10;
 
 /// Node ids of a chunk's replicas; up to three are stored inline.
-pub type Replicas = SmallVec<[NodeId; 3]>;
+pub type Replicas = SmallVec<NodeId, 3>;
 
 /// Maximum file size in bytes: the largest `off_t`.
 pub const FILE_SIZE_MAX: u64 = i64::MAX as u64;

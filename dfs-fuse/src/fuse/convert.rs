@@ -4,7 +4,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_types::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
 use dfs_vfs::{CacheMode, Caller, FileSystem, FileSystemSpace, OpenReply};
-use fuser::{FileAttr, FileType, FopenFlags, INodeNo, ReplyStatfs, Request, StatxAttr, TimeOrNow};
+use fuser::{
+    FileAttr, FileType, FopenFlags, INodeNo, LockType, Mode, ReplyStatfs, Request, StatxAttr,
+    TimeOrNow,
+};
 
 /// Block size reported by statfs(2), bytes.
 const SPACE_UNIT_BYTES: u64 = 4096;
@@ -21,16 +24,21 @@ pub(super) fn caller(req: &Request) -> Caller {
 }
 
 /// The caller of a request that creates an inode.
-pub(super) fn creator(req: &Request, umask: u32) -> Caller {
+pub(super) fn creator(req: &Request, umask: Mode) -> Caller {
     Caller {
-        umask,
+        umask: mode(umask),
         ..caller(req)
     }
 }
 
+/// The permission bits, with the set-id and sticky bits.
+pub(super) fn mode(mode: Mode) -> u32 {
+    mode.bits().into()
+}
+
 /// Decodes the `l_type` of fcntl(2). The mode of an unlock request is irrelevant.
-pub(super) fn lock_mode(lock_type: i32) -> LockMode {
-    if lock_type == libc::F_WRLCK {
+pub(super) fn lock_mode(lock_type: LockType) -> LockMode {
+    if lock_type == LockType::Write {
         LockMode::Exclusive
     } else {
         LockMode::Shared
@@ -38,10 +46,10 @@ pub(super) fn lock_mode(lock_type: i32) -> LockMode {
 }
 
 /// Encodes the `l_type` of fcntl(2).
-pub(super) fn lock_type(mode: LockMode) -> i32 {
+pub(super) fn lock_type(mode: LockMode) -> LockType {
     match mode {
-        LockMode::Shared => libc::F_RDLCK,
-        LockMode::Exclusive => libc::F_WRLCK,
+        LockMode::Shared => LockType::Read,
+        LockMode::Exclusive => LockType::Write,
     }
 }
 
@@ -57,15 +65,15 @@ pub(super) fn kind(kind: FileKind) -> FileType {
     }
 }
 
-/// Decodes the file type in a mknod(2) mode; `None` if it is unknown.
-pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
-    match mode & libc::S_IFMT {
-        libc::S_IFREG | 0 => Some(FileKind::File),
-        libc::S_IFIFO => Some(FileKind::Fifo),
-        libc::S_IFSOCK => Some(FileKind::Socket),
-        libc::S_IFCHR => Some(FileKind::CharDevice),
-        libc::S_IFBLK => Some(FileKind::BlockDevice),
-        _ => None,
+/// Decodes the file type of a mknod(2) request; `None` if mknod(2) cannot create that type.
+pub(super) fn node_kind(kind: FileType) -> Option<FileKind> {
+    match kind {
+        FileType::RegularFile => Some(FileKind::File),
+        FileType::NamedPipe => Some(FileKind::Fifo),
+        FileType::Socket => Some(FileKind::Socket),
+        FileType::CharDevice => Some(FileKind::CharDevice),
+        FileType::BlockDevice => Some(FileKind::BlockDevice),
+        FileType::Directory | FileType::Symlink => None,
     }
 }
 
@@ -177,10 +185,9 @@ mod tests {
     }
 
     #[test]
-    fn mknod_modes_are_decoded() {
-        assert_eq!(node_kind(libc::S_IFREG | 0o644), Some(FileKind::File));
-        assert_eq!(node_kind(0o644), Some(FileKind::File));
-        assert_eq!(node_kind(libc::S_IFIFO), Some(FileKind::Fifo));
-        assert_eq!(node_kind(libc::S_IFDIR), None);
+    fn mknod_types_are_decoded() {
+        assert_eq!(node_kind(FileType::RegularFile), Some(FileKind::File));
+        assert_eq!(node_kind(FileType::NamedPipe), Some(FileKind::Fifo));
+        assert_eq!(node_kind(FileType::Directory), None);
     }
 }

@@ -266,7 +266,10 @@ impl<'a> MountStarter<'a> {
         sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
         // This must precede the first read from the device. The kernel resends every request that
         // has been read but not answered, so this server would get such a request twice.
-        sessions::resend(&connection).context("cannot make the kernel resend pending requests")?;
+        session
+            .notifier()
+            .resend()
+            .context("cannot make the kernel resend pending requests")?;
         // The takeover can no longer be refused, so this server may now clear records in the
         // checkpoint. Until here, they had to stay intact for another server.
         if let Some(checkpoint) = &checkpoint {

@@ -10,6 +10,7 @@
 use std::{
     fs::File,
     io::{self, Read as _, Write as _},
+    ops::Range,
     os::fd::{AsRawFd as _, OwnedFd, RawFd},
 };
 
@@ -30,10 +31,13 @@ const INIT_EXT: u32 = 1 << 30;
 /// `FUSE_HAS_RESEND`, which Linux sets since 6.9. It is bit 39 of all flags, and therefore bit 7 of
 /// `flags2`.
 const HAS_RESEND: u32 = 1 << 7;
-/// `FUSE_NOTIFY_RESEND`, which fuser cannot send.
-const NOTIFY_RESEND: i32 = 7;
-/// Size of `struct fuse_out_header`.
-const OUT_HEADER_BYTES: u32 = 16;
+/// Position of the minor protocol version in the reply to FUSE_INIT.
+const REPLY_MINOR_VERSION: Range<usize> = 20..24;
+/// The minor protocol version that every release announces to the kernel. fuser announces the
+/// newest one that it knows, so an update of fuser would change the reply, and no release could
+/// take over the mounts of another. Newer features do not need a higher number, because they are
+/// negotiated with flags.
+const MINOR_VERSION: u32 = 44;
 
 /// Reads the FUSE_INIT request of a new mount.
 pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
@@ -61,19 +65,8 @@ pub(super) fn can_resend(init: &[u8]) -> bool {
     word(INIT_OFFSET + 12) & INIT_EXT != 0 && word(INIT_OFFSET + 16) & HAS_RESEND != 0
 }
 
-/// Makes the kernel resend all requests that were read but not answered. Call before reading any
-/// request.
-pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
-    // A header with the notification code in place of the error, and request id 0.
-    let mut notification = Vec::new();
-    notification.extend(OUT_HEADER_BYTES.to_ne_bytes());
-    notification.extend(NOTIFY_RESEND.to_ne_bytes());
-    notification.extend(0_u64.to_ne_bytes());
-    File::from(device.try_clone()?).write_all(&notification)
-}
-
-/// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns fuser's
-/// reply.
+/// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns the
+/// reply for the kernel.
 pub(super) fn start(
     adapter: FuseAdapter,
     device: &OwnedFd,
@@ -97,6 +90,10 @@ pub(super) fn start(
         .read(&mut init_reply)
         .context("cannot read the reply to FUSE_INIT")?;
     init_reply.truncate(length);
+    init_reply
+        .get_mut(REPLY_MINOR_VERSION)
+        .context("the reply to FUSE_INIT has no protocol version")?
+        .copy_from_slice(&MINOR_VERSION.to_ne_bytes());
     // SAFETY: `session_fd` is the session's own descriptor, and the session keeps it. Only the file
     // behind the descriptor is replaced, and no thread reads from it yet.
     if unsafe { libc::dup3(device.as_raw_fd(), session_fd, libc::O_CLOEXEC) } == -1 {

@@ -5,6 +5,7 @@
 
 use libfuzzer_sys::fuzzer_mutate;
 use prost::encoding::{decode_varint, encode_varint};
+use rand::RngExt as _;
 
 /// Values near which arithmetic overflows.
 const BOUNDARIES: [u64; 8] = [0, 4, 100, 1 << 22, 1 << 31, 1 << 32, 1 << 62, 1 << 63];

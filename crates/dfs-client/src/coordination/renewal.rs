@@ -14,7 +14,7 @@ use dfs_os::clock::boot_now_ns;
 use dfs_proto::{convert, v1};
 use dfs_rpc::refresh::{LeaderAnnouncement, keep_fresh_on_demand};
 use dfs_types::{ErrorCode, SessionId};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Two clients change one file at random, and are compared with a byte-level model.
 
 use dfs_client::{AppendEnd, ClusterFile, FileReader, Seek};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{CHUNK, Cluster, commit, pattern, put};
 

@@ -18,7 +18,7 @@ use imbl::OrdMap;
 use prost::Message;
 
 use crate::{
-    command::{ApplyResult, CommandReply, decode_exact},
+    command::{ApplyResult, CommandReply},
     error::ApplyError,
     kv::{TableId, TableSchema, TableValue, Tables},
     limits::OUTCOMES_MAX,
@@ -104,7 +104,7 @@ impl SessionRecord {
 /// Estimates the memory of a cached outcome. The result is the same on every platform.
 fn outcome_bytes(outcome: &ApplyResult) -> u64 {
     let error_bytes = |error: &ApplyError| {
-        let encoded = postcard::to_allocvec(error).expect("serializing to memory succeeds");
+        let encoded = postcard::to_vec(error).expect("serializing to memory succeeds");
         encoded.len() as u64
     };
     RESULT_BYTES
@@ -490,12 +490,12 @@ fn save_outcomes(
 /// Replies have no protobuf schema, so they are stored as postcard bytes in field 1.
 impl TableValue for ApplyResult {
     fn encode(&self) -> Vec<u8> {
-        TableValue::encode(&postcard::to_allocvec(self).expect("serializing to memory succeeds"))
+        TableValue::encode(&postcard::to_vec(self).expect("serializing to memory succeeds"))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: Vec<u8> = TableValue::decode(bytes)?;
-        decode_exact(&bytes).ok()
+        postcard::from_bytes_exact(&bytes).ok()
     }
 }
 

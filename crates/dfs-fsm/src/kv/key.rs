@@ -7,7 +7,7 @@ use dfs_types::{
 use smallvec::SmallVec;
 
 /// Holds an encoded key, usually without allocating.
-pub(crate) type KeyBuffer = SmallVec<[u8; 64]>;
+pub(crate) type KeyBuffer = SmallVec<u8, 64>;
 
 /// A key, or a part of one.
 pub(crate) trait Key: Sized {
@@ -28,7 +28,7 @@ impl Key for () {
 
 impl<const N: usize> Key for [u8; N] {
     fn encode(&self, out: &mut KeyBuffer) {
-        out.extend_from_slice(self);
+        out.extend_from_slice_copy(self);
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
@@ -67,7 +67,7 @@ impl Key for i64 {
 /// A name or a path, which contains no NUL, followed by a NUL.
 impl Key for Vec<u8> {
     fn encode(&self, out: &mut KeyBuffer) {
-        out.extend_from_slice(self);
+        out.extend_from_slice_copy(self);
         out.push(0);
     }
 

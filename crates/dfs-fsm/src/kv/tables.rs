@@ -320,7 +320,7 @@ pub(crate) fn encode_key(key: &impl Key) -> KeyBuffer {
 fn with_table(table: TableId, key: &[u8]) -> KeyBuffer {
     let mut out = KeyBuffer::with_capacity(key.len() + 1);
     out.push(table as u8);
-    out.extend_from_slice(key);
+    out.extend_from_slice_copy(key);
     out
 }
 
@@ -331,11 +331,11 @@ pub(crate) fn prefix_range(
 ) -> (Bound<KeyBuffer>, Bound<KeyBuffer>) {
     let start = match &start {
         Bound::Included(key) | Bound::Excluded(key) if &key[..] >= prefix => start,
-        _ => Bound::Included(KeyBuffer::from_slice(prefix)),
+        _ => Bound::Included(KeyBuffer::from(prefix)),
     };
     let end = match prefix.iter().rposition(|byte| *byte != u8::MAX) {
         Some(last) => {
-            let mut end = KeyBuffer::from_slice(&prefix[..=last]);
+            let mut end = KeyBuffer::from(&prefix[..=last]);
             end[last] += 1;
             Bound::Excluded(end)
         }
@@ -500,7 +500,7 @@ impl LayerCursor {
                 Direction::Ascending => start,
                 Direction::Descending => end,
             };
-            *position = Bound::Excluded(KeyBuffer::from_slice(last));
+            *position = Bound::Excluded(KeyBuffer::from(&last[..]));
             self.fetch_size = FETCH_MIN;
         }
     }
@@ -533,7 +533,7 @@ impl LayerCursor {
                 .collect(),
         };
         if let Some((last, _)) = self.fetched.get(limit - 1) {
-            let last = Bound::Excluded(KeyBuffer::from_slice(last));
+            let last = Bound::Excluded(KeyBuffer::from(&last[..]));
             self.remaining = Some(match direction {
                 Direction::Ascending => (last, end),
                 Direction::Descending => (start, last),
@@ -576,7 +576,7 @@ fn fetch_changes(
         start => start.map(|key| with_table(table, key)),
     };
     let end = match end {
-        Bound::Unbounded => Bound::Excluded(KeyBuffer::from_slice(&[table as u8 + 1])),
+        Bound::Unbounded => Bound::Excluded(KeyBuffer::from(&[table as u8 + 1])),
         end => end.map(|key| with_table(table, key)),
     };
     let range = (

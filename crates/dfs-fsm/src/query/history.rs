@@ -247,7 +247,7 @@ fn scan<K: Key, V: TableValue>(
 /// The history's keys are (table, key, the epoch in which the version was retired).
 pub(crate) fn history_key(table: TableId, key: &[u8], until: SnapshotId) -> KeyBuffer {
     let mut out = encode_key(&(table as u8));
-    out.extend_from_slice(key);
+    out.extend_from_slice_copy(key);
     until.encode(&mut out);
     out
 }

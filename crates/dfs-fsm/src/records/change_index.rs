@@ -73,7 +73,7 @@ impl Key for ChangeKey {
             [self.event as u8, self.table as u8],
         )
             .encode(out);
-        out.extend_from_slice(&self.key);
+        out.extend_from_slice_copy(&self.key);
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {

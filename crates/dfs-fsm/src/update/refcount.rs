@@ -95,7 +95,7 @@ impl RefcountChanges {
     /// ends up without a reference, these replicas are deleted.
     pub(crate) fn upload(&mut self, chunk: &ChunkRef, now_ns: i64) {
         match &mut self.chunks.entry(chunk.id).or_default().upload {
-            Some((listed, _)) => listed.replicas.extend_from_slice(&chunk.replicas),
+            Some((listed, _)) => listed.replicas.extend_from_slice_copy(&chunk.replicas),
             unlisted => *unlisted = Some((chunk.clone(), now_ns)),
         }
     }

@@ -235,7 +235,7 @@ async fn unusable_snapshot_is_rejected_by_header_for_a_few_seconds() {
         checkpoint: CheckpointHeader::default(),
     };
     let header = SnapshotPart {
-        header: Some(peer.request(postcard::to_allocvec(&header).unwrap().into())),
+        header: Some(peer.request(postcard::to_vec(&header).unwrap().into())),
         data: Bytes::new(),
     };
     let send = async |block: Vec<u8>| {

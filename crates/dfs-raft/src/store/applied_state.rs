@@ -44,7 +44,7 @@ impl CheckpointHeader {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("serializing to memory succeeds")
+        postcard::to_vec(self).expect("serializing to memory succeeds")
     }
 }
 

@@ -20,7 +20,7 @@ use std::{
 };
 
 use dfs_fsm::{
-    MetaState, decode_exact,
+    MetaState,
     kv::{StoreFault, StoreView, catch_fault},
 };
 use dfs_os::{
@@ -58,9 +58,9 @@ impl Checkpoint {
         let header = if bytes.is_empty() {
             CheckpointHeader::default()
         } else {
-            decode_exact(&bytes).map_err(|error| StoreError::Version {
+            postcard::from_bytes_exact(&bytes).map_err(|error| StoreError::Version {
                 path: path.to_owned(),
-                reason: format!("its header cannot be decoded: {error}"),
+                reason: format!("its header cannot be decoded: {error:?}"),
             })?
         };
         Ok(Self {

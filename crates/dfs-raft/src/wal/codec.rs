@@ -4,7 +4,8 @@
 //! WAL records and the watermark file use the same encoding, so every value carries its own format
 //! and checksum.
 
-use dfs_fsm::decode_exact;
+use std::convert::Infallible;
+
 use dfs_types::checksum::crc32c;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -22,13 +23,13 @@ pub(crate) enum CodecError {
     Format(u8),
     #[error("its checksum does not match")]
     Checksum,
-    #[error("it does not parse: {0}")]
-    Parse(#[from] postcard::Error),
+    #[error("it does not parse: {0:?}")]
+    Parse(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes =
-        postcard::to_extend(value, vec![0; HEADER_BYTES]).expect("serializing to memory succeeds");
+    let mut bytes = vec![0; HEADER_BYTES];
+    postcard::to_extend(value, &mut bytes).expect("serializing to memory succeeds");
     write_header(&mut bytes);
     bytes
 }
@@ -41,7 +42,7 @@ pub(super) fn write_header(bytes: &mut [u8]) {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    Ok(decode_exact(payload(bytes)?)?)
+    Ok(postcard::from_bytes_exact(payload(bytes)?)?)
 }
 
 /// Decodes the first value in a record, after checking the whole record.

@@ -232,7 +232,7 @@ pub(crate) fn encode_part_sizes(sizes: &[u64]) -> Vec<u8> {
     let runs = sizes
         .chunk_by(PartialEq::eq)
         .map(|run| (run[0], run.len() as u16));
-    postcard::to_stdvec(&runs.collect::<Vec<_>>()).expect("integers can be serialized")
+    postcard::to_vec(&runs.collect::<Vec<_>>()).expect("integers can be serialized")
 }
 
 /// The conditions of a read, or on the source of a copy.

@@ -297,7 +297,7 @@ impl<'a> UploadArea<'a> {
 
     /// Returns `false` if the area cannot be used.
     async fn create(&self, id: &str, record: &UploadRecord) -> Result<bool> {
-        let value = postcard::to_stdvec(record).expect("strings can be serialized");
+        let value = postcard::to_vec(record).expect("strings can be serialized");
         for _ in 0..ATTEMPTS_MAX {
             match self.create_directory(id).await {
                 Ok(None) => break,

@@ -296,7 +296,7 @@ pub(crate) async fn put_bucket_lifecycle_configuration(
     let rules = configuration.rules.into_iter();
     let rules = rules.map(|rule| ExpirationRule::parse(&bucket, rule));
     let rules = rules.collect::<Result<Vec<_>>>()?;
-    let value = postcard::to_stdvec(&rules).expect("strings can be serialized");
+    let value = postcard::to_vec(&rules).expect("strings can be serialized");
     let distinct_ids = BTreeSet::from_iter(rules.iter().map(|rule| &rule.id)).len();
     if distinct_ids < rules.len() || value.len() > LIFECYCLE_BYTES_MAX {
         let message = format!(

@@ -19,7 +19,7 @@ use dfs_types::{
     NodeId, SessionId, SubvolumeId, layout::Replicas, node::NodeState, subvolume::Usage,
 };
 use parking_lot::Mutex;
-use rand::{SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
 use tokio::sync::watch;
 
 use self::{
@@ -103,7 +103,7 @@ impl ChunkAllocator {
         let state = AllocatorState {
             outstanding: OutstandingBytes::default(),
             indexed: None,
-            rng: StdRng::from_os_rng(),
+            rng: rand::make_rng(),
         };
         Self {
             term: Arc::clone(term),

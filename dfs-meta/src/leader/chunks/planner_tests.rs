@@ -16,7 +16,7 @@
 use std::{collections::BTreeSet, ops::Range, time::Instant};
 
 use dfs_types::{ChunkId, NodeId, layout::Replicas, node::NodeState, redundancy::ChunkRedundancy};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng, rngs::SmallRng};
 
 use super::{
     jobs::table::JobTable,

@@ -525,7 +525,7 @@ fn verification_of(spec: &StripeSpec, hashes: &[[u8; 32]]) -> Result<StripeSpec,
         }
         let members = &mut next.stripe.members;
         for (member, home) in members.iter_mut().zip(homes) {
-            member.replicas = Replicas::from_slice(&[*home]);
+            member.replicas = Replicas::from([*home]);
         }
         for (member, hash) in members[spec.stripe.data_count()..].iter_mut().zip(hashes) {
             member.sha256 = *hash;

@@ -332,7 +332,7 @@ pub(super) fn plan_all_excess(
     preference: TrimPreference,
 ) -> Option<TrimSpec> {
     let mut trim = planner::plan(replicas, wanted, candidates, preference)?;
-    let mut remaining = Replicas::from_slice(replicas);
+    let mut remaining = Replicas::from(replicas);
     remaining.retain(|node| *node != trim.victim);
     while let Some(next) = planner::plan(&remaining, wanted, candidates, preference) {
         remaining.retain(|node| *node != next.victim);
@@ -351,7 +351,7 @@ fn is_safe_to_trim(
     verified: &[NodeId],
 ) -> bool {
     metadata.chunks().get(chunk).is_some_and(|record| {
-        let mut remaining = Replicas::from_slice(&record.replicas);
+        let mut remaining = Replicas::from(&record.replicas[..]);
         remaining.retain(|node| verified.contains(node) && is_in_service(metadata, *node));
         let is_enough = match record.stripe.zip(metadata.chunks().stripe_of(&record)) {
             Some((membership, stripe)) => {

@@ -28,7 +28,7 @@ use dfs_types::{
 use futures::FutureExt as _;
 use http_body::Frame;
 use prost::Message;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status, body::Body};
 
 /// A log with every kind of command. Each line ends with a batch in hexadecimal.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use dfs_types::{ChunkId, UploadId, checksum::sha256, credential::Capability, layout::Replicas};
-use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use super::{

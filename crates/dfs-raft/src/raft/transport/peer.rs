@@ -9,7 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use dfs_fsm::decode_exact;
 use dfs_proto::{
     WIRE_VERSION,
     rpc_table::RAFT_MESSAGE_BYTES_MAX,
@@ -404,8 +403,9 @@ pub(super) fn no_response(timeout: Duration) -> RpcError {
 /// Encodes the payload of a request or response.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Result<Bytes, RpcError> {
     // Most messages fit, and growing a buffer in steps would cost more than encoding them.
-    postcard::to_extend(message, Vec::with_capacity(256))
-        .map(Bytes::from)
+    let mut bytes = Vec::with_capacity(256);
+    postcard::to_extend(message, &mut bytes)
+        .map(|()| Bytes::from(bytes))
         .map_err(|error| {
             let message = format!("cannot encode a Raft message: {error}");
             RpcError::new(ErrorCode::Internal, message)
@@ -427,8 +427,8 @@ pub(crate) fn fork_index(ours: &Timeline, theirs: &[u8]) -> Result<Option<u64>, 
 
 /// Decodes the payload of a request or response.
 pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, RpcError> {
-    decode_exact(payload).map_err(|error| {
-        let message = format!("cannot decode a Raft message: {error}");
+    postcard::from_bytes_exact(payload).map_err(|error| {
+        let message = format!("cannot decode a Raft message: {error:?}");
         RpcError::new(ErrorCode::InvalidArgument, message)
     })
 }

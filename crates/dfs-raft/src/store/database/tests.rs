@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, ops::Bound, path::Path, sync::Arc};
 use dfs_fsm::kv::{Direction, StoreFault, StoreView, TableId};
 use dfs_redb::{Access, OpenDatabase, PAGE_BYTES, PageFile, SECTOR_BYTES, StoreFile};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{DatabaseError, DatabaseLoader, MetaDatabase};
 

@@ -17,7 +17,7 @@ use dfs_types::{
     layout::Replicas,
     subvolume::SubvolumePolicy,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     planner::CompactionPlanner,

@@ -17,7 +17,7 @@ use std::{
 };
 
 use dfs_types::{NodeId, layout::Replicas, node::NodeState};
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 use super::{
     candidate::Candidate,

@@ -265,7 +265,7 @@ mod tests {
 
     use dfs_types::{ErrorCode, class::StorageClass};
     use proptest::prelude::*;
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{SeedableRng, rngs::StdRng};
 
     use super::*;
 

@@ -16,7 +16,7 @@ use dfs_types::{
     layout::Replicas,
     redundancy::{ChunkRedundancy, RedundancyLevel, StripeHolders},
 };
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 use crate::leader::{
     chunks::{
@@ -285,10 +285,10 @@ impl RepairPlanner<'_> {
             };
             let mut occupied = holders.reserved_by_others(lost);
             occupied.extend(member.counted.reserved_by_others(lost));
-            occupied.extend_from_slice(member.recorded.of(lost));
+            occupied.extend(member.recorded.of(lost));
             match self.find_target(&lost_request, &occupied, rng) {
                 Ok(target) => {
-                    holders.set(lost, Replicas::from_slice(&[target]));
+                    holders.set(lost, Replicas::from([target]));
                     outputs.push((lost, target));
                 }
                 Err(wait) if lost == *index => return Err(wait),

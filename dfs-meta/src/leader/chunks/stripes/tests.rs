@@ -15,7 +15,7 @@ use dfs_types::{
     erasure::{ErasureMode, ErasurePolicy, ErasureScheme, Stripe},
     node::NodeState,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use super::{
     domains::check_topology,
@@ -186,7 +186,7 @@ impl Cluster {
                 id: ChunkId::derive(upload, index.into(), 0),
                 length,
                 sha256: [1; 32],
-                replicas: nodes.choose_multiple(&mut self.rng, 3).into(),
+                replicas: nodes.sample(&mut self.rng, 3).into(),
                 capability: Capability::NONE,
             });
             file.edits.push(Edit::Append(ChunkSlice {
@@ -514,7 +514,7 @@ fn space_stays_bounded_for_files_of_any_size() {
         }
         cluster.convert_after(10);
         assert!(cluster.overhead() <= 1.55, "{mode}: {}", cluster.overhead());
-        for ino in files.into_iter().choose_multiple(&mut cluster.rng, 500) {
+        for ino in files.into_iter().sample(&mut cluster.rng, 500) {
             cluster.truncate(ino);
         }
         cluster.convert_after(10);

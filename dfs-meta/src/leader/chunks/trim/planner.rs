@@ -82,7 +82,7 @@ pub(super) fn plan(
     candidates: &[Candidate],
     preference: TrimPreference,
 ) -> Option<TrimSpec> {
-    let mut verifiers = Replicas::from_slice(replicas);
+    let mut verifiers = Replicas::from(replicas);
     verifiers.retain(|id| is_in_service(candidates, *id));
     if !ChunkRedundancy::with_replicas(verifiers.len() as u32, wanted).is_over_replicated() {
         return None;
@@ -129,7 +129,7 @@ pub(super) fn plan_member(
     };
     let limits = DomainLimits::new(candidates, stripe.scheme);
     let spread = |holders: &StripeHolders| limits.spread(holders, stripe.members.len(), candidates);
-    let mut spare = Replicas::from_slice(in_service.of(index));
+    let mut spare = Replicas::from(in_service.of(index));
     spare.retain(|victim| {
         let keeps_spread = |holders| spread(&without(holders, *victim)) == spread(holders);
         let is_false = preference.victim == Some(PreferredVictim::False(*victim));
@@ -143,7 +143,7 @@ pub(super) fn plan_member(
         Some(PreferredVictim::MoveSource(source)) if spare.contains(&source) => source,
         _ => worst_placed(&spare, &in_service.nodes(), candidates, preference)?,
     };
-    let verifiers = Replicas::from_slice(without(&in_service, victim).of(index));
+    let verifiers = Replicas::from(without(&in_service, victim).of(index));
     Some(TrimSpec {
         victim,
         further_victims: Replicas::new(),

@@ -4,7 +4,7 @@
 //! misplaced block is detected. The rest comes from a pool of random blocks, which repeats only
 //! after 4 MiB, beyond the compression window of file systems.
 
-use rand::RngCore as _;
+use rand::Rng as _;
 
 /// The unit of content, and the size of a random read.
 pub(super) const BLOCK_BYTES: usize = 4 << 10;
@@ -29,7 +29,7 @@ impl ContentGenerator {
     /// Fills `buffer` with the content of file number `file` at `offset`.
     pub(super) fn fill(&self, file: u64, offset: u64, buffer: &mut [u8]) {
         let numbers = offset / BLOCK_BYTES as u64..;
-        for (number, block) in numbers.zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        for (number, block) in numbers.zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             let (header, body) = self.block(file, number);
             block[..HEADER_BYTES].copy_from_slice(&header);
             block[HEADER_BYTES..].copy_from_slice(body);
@@ -39,7 +39,7 @@ impl ContentGenerator {
     /// Returns the file offset of the first block of `buffer` that differs from [`Self::fill`].
     pub(super) fn find_mismatch(&self, file: u64, offset: u64, buffer: &[u8]) -> Option<u64> {
         let numbers = offset / BLOCK_BYTES as u64..;
-        let mut blocks = numbers.zip(buffer.chunks_exact(BLOCK_BYTES));
+        let mut blocks = numbers.zip(buffer.as_chunks::<BLOCK_BYTES>().0);
         let (number, _) = blocks.find(|(number, block)| {
             let (header, body) = self.block(file, *number);
             block[..HEADER_BYTES] != header || block[HEADER_BYTES..] != *body

@@ -10,7 +10,7 @@ use dfs_types::{
     node::NodeState,
 };
 use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, proptest};
-use rand::{Rng as _, SeedableRng, rngs::StdRng};
+use rand::{SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::leader::{
@@ -443,7 +443,7 @@ fn member_shares_a_host_rather_than_crowd_a_rack() {
     }
     fixture.nodes[5].used_bytes = fixture.nodes[5].capacity_bytes / 2;
     let occupied = [1, 2, 3, 4, 5].map(NodeId);
-    let members = occupied.iter().map(|node| Replicas::from_slice(&[*node]));
+    let members = occupied.iter().map(|node| Replicas::from([*node]));
     let holders = StripeHolders::new(4, members.chain([Replicas::new()]));
     let member = MemberRequest {
         stripe: Stripe {

@@ -8,7 +8,7 @@
 use std::{
     env,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     sync::OnceLock,
 };
 
@@ -54,28 +54,49 @@ fn find_or_build() -> Result<PathBuf> {
     }
     let mut directory = env::current_exe().context("cannot find the current executable")?;
     directory.pop();
-    // A test is TARGET/PROFILE/deps/NAME. A tool such as TARGET/PROFILE/dfs-chaos is built together
-    // with the programs beside it.
-    if !directory.ends_with("deps") {
+    // A tool such as dfs-chaos is built together with the programs beside it. Cargo puts a test in
+    // a directory of its own.
+    if directory.join("dfs-meta").is_file() {
         return Ok(directory);
     }
-    let target = directory
-        .ancestors()
-        .nth(2)
-        .context("no target directory")?;
-    build(target)?;
-    Ok(target.join(PROFILE))
+    build()?;
+    Ok(target_directory()?.join(PROFILE))
 }
 
 /// Builds all programs, as `build_all` in scripts/lib/common.sh does.
-fn build(target: &Path) -> Result<()> {
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo
-        .current_dir(repository())
+fn build() -> Result<()> {
+    let status = cargo()
         .args(["build", "--workspace", "--bins", "--profile", PROFILE])
         .args(["--features", "dfs-s3/gateway"])
-        .arg("--target-dir")
-        .arg(target);
+        .status()
+        .context("cannot run cargo")?;
+    ensure!(
+        status.success(),
+        "cannot build the programs under test: cargo ended with {status}"
+    );
+    Ok(())
+}
+
+/// Asks cargo where it puts what it builds. The path of the test does not tell: its depth below
+/// that directory differs between versions of cargo.
+fn target_directory() -> Result<PathBuf> {
+    let output = cargo()
+        .args(["metadata", "--no-deps", "--format-version", "1"])
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot run cargo")?;
+    let metadata: serde_json::Value =
+        serde_json::from_slice(&output.stdout).context("cannot parse the metadata of cargo")?;
+    let directory = metadata["target_directory"]
+        .as_str()
+        .context("cargo has named no target directory")?;
+    Ok(directory.into())
+}
+
+/// A command that runs cargo in the repository.
+fn cargo() -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(repository());
     // Cargo has set these for the test. Build scripts watch some of them, so the next ordinary
     // build would compile their packages again.
     for (key, _) in env::vars_os() {
@@ -87,12 +108,7 @@ fn build(target: &Path) -> Result<()> {
             cargo.env_remove(&key);
         }
     }
-    let status = cargo.status().context("cannot run cargo")?;
-    ensure!(
-        status.success(),
-        "cannot build the programs under test: cargo ended with {status}"
-    );
-    Ok(())
+    cargo
 }
 
 /// Path of the repository.

@@ -23,8 +23,8 @@ use tokio::task::JoinError;
 /// The message is complete: it includes the message of the source. Use [`Error::code`] to handle
 /// errors by class. `operation` fields hold a verb phrase such as `look up "x" in inode 7`.
 ///
-/// The error converts to an [`io::Error`] of the same [kind](Error::kind), from which
-/// [`io::Error::downcast`] recovers it.
+/// The error converts to an [`io::Error`] of the same [kind](Error::kind), whose method
+/// `downcast` recovers it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

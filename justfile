@@ -22,7 +22,7 @@ test *ARGS:
 
 # Build all binaries, unoptimized
 build:
-    cargo build --workspace --bins
+    cargo build --workspace --bins --examples
     ln -sfn mount-dfs target/debug/mount.dfs
 
 # Start three metadata nodes, four storage nodes and a mount on this machine, below ./.dfs

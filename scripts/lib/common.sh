@@ -174,8 +174,9 @@ need_fsx() {
 # packages and features, because another one would resolve other features and compile the dependencies again.
 build() {
     case $BUILD_PROFILE in
-    # As `cargo test --workspace` does.
-    dev) build_packages --workspace --bins "$@" ;;
+    # As `cargo test --workspace` does. The examples are small, and make cargo enable the features that dev-dependencies
+    # ask for. Without those features, the programs would be compiled a second time, apart from the tests.
+    dev) build_packages --workspace --bins --examples "$@" ;;
     checked) build_all "$@" ;;
     # The feature builds nothing here, but gives the dependencies the features that they have with the gateway.
     *) build_packages --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --bin mount-dfs --bin dfsctl "$@" ;;

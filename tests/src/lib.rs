@@ -37,5 +37,3 @@ pub use cluster::{Builder, Cluster, Output};
 pub use dfs_test_model::{history, rng};
 pub use mount::Mount;
 pub use shared::Case;
-// Only the tests use it. Cargo.toml explains why it is not a dev-dependency.
-use proptest as _;

@@ -46,6 +46,10 @@ pub struct ClusterStatus {
     /// Number of storage nodes that accept new chunks.
     #[serde(skip)]
     writable_nodes: u32,
+    /// Number of new chunks that are still replicating, and that belong to deleted files which a
+    /// snapshot may contain. `chunks` does not count them.
+    #[serde(skip)]
+    replicating_deleted_chunks: u64,
     /// Cluster id in hexadecimal; empty if no leader responded.
     pub cluster_id: String,
     /// Metadata nodes.
@@ -211,6 +215,7 @@ impl ClusterStatus {
         Self {
             health,
             writable_nodes,
+            replicating_deleted_chunks: wire.deleted_chunks.unwrap_or_default().replicating,
             cluster_id: hex(&wire.cluster_id),
             meta,
             nodes,
@@ -260,6 +265,14 @@ impl ClusterStatus {
             members,
         };
         status
+    }
+
+    /// Returns whether a file or a snapshot may need a new chunk whose last replicas are still in
+    /// flight. Such chunks do not count against the health of the cluster.
+    #[must_use]
+    pub fn has_replicating_chunks(&self) -> bool {
+        self.chunks.is_some_and(|chunks| chunks.replicating > 0)
+            || self.replicating_deleted_chunks > 0
     }
 
     /// Describes the impact of the next node failure.

@@ -237,6 +237,7 @@ async fn cluster_status(service: &MetaService) -> Result<v1::ClusterStatusRespon
         deleted_chunks: Some(v1::DeletedChunkCounts {
             under_replicated: deleted_under_replicated.saturating_sub(deleted_replicating),
             missing: deleted_missing,
+            replicating: deleted_replicating,
         }),
         erasure_problem: leader
             .stripes()

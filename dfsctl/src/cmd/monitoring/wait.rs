@@ -113,9 +113,8 @@ pub(crate) fn wait(context: &Context, args: &WaitArgs) -> Result<(), CliError> {
                 Ok(Ok(wire)) => {
                     let status = complete_status(dfs, wire).await;
                     let first_response_at = *first.get_or_insert_with(Instant::now);
-                    let replicating_chunks = status.chunks.unwrap_or_default().replicating;
                     if target.is_reached(&status)
-                        && (replicating_chunks == 0
+                        && (!status.has_replicating_chunks()
                             || first_response_at.elapsed() >= REPLICATION_WAIT_MAX)
                     {
                         return Ok((Some(status), None));

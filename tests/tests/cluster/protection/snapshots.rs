@@ -882,3 +882,17 @@ fn health_covers_a_snapshot_whose_file_is_in_the_trash() -> Result<()> {
     cluster.wait_healthy()?;
     cluster.finish([mount])
 }
+
+#[test]
+fn wait_covers_new_chunks_of_a_snapshot_whose_file_is_in_the_trash() -> Result<()> {
+    // With two nodes, the third replica never arrives. For its first seconds, the chunk still
+    // counts as replicating and not as under-replicated.
+    let mut cluster = Cluster::builder().storages(2).start()?;
+    let mount = cluster.mount()?;
+    run(mount.path(), "mkdir data; echo kept > data/f")?;
+    dfsctl(&cluster, 0, "snapshot create /data first")?;
+    dfsctl(&cluster, 0, "rm /data/f")?;
+
+    dfsctl(&cluster, 5, "wait replicated --timeout 3s")?;
+    cluster.finish([mount])
+}

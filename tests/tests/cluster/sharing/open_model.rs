@@ -95,6 +95,8 @@ struct MountModel {
     /// Whether another mount has ever shortened the file, so that the kernel may have an older
     /// size.
     was_shortened: bool,
+    /// Whether another mount has extended the file since this mount was last brought up to date.
+    was_extended: bool,
 }
 
 impl MountModel {
@@ -121,6 +123,7 @@ impl MountModel {
     fn may_interrupt_read(&self, interruptions: u32, duration: Duration) -> bool {
         let has_stalled = duration >= STALL_MIN * interruptions.max(1);
         let is_at_risk = self.truncated_to.is_some()
+            || self.was_extended
             || !self.uncommitted.is_empty()
             || matches!(require::is_linux_at_least(6, 1), Ok(false));
         self.was_shortened
@@ -185,6 +188,7 @@ impl FileModel {
                 mount.truncated_to = Some(size.min(mount.truncated_to.unwrap_or(size)));
                 mount.was_shortened = true;
             }
+            mount.was_extended |= index != host && size > size_before;
         }
     }
 
@@ -192,6 +196,7 @@ impl FileModel {
         let mount = &mut self.mounts[host];
         mount.views = vec![mount.view_of(&self.committed)];
         mount.truncated_to = None;
+        mount.was_extended = false;
     }
 }
 

@@ -10,7 +10,7 @@ pub const CLOCK_JUMP_MIN_NS: i64 = 300_000_000_000;
 /// result, which the session caches.
 pub const COMMIT_FILES_MAX: usize = 4096;
 /// The work budget: the maximum number of records that one command reads and writes, including
-/// those that it rolls back. It is about a second of work, or a change of 100,000 extents.
+/// those that it rolls back. It allows one to three seconds of work, or changing 100,000 extents.
 pub const COMMAND_RECORDS_MAX: u64 = 1 << 20;
 /// Once a command has accessed this many records, it defers the work that can wait, such as
 /// releasing further extents, to later commands.

@@ -31,7 +31,7 @@ use openraft::{async_runtime::WatchReceiver as _, raft::VoteRequest};
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use self::group::{Group, TIMEOUT, open_session, restart, short_elections};
+use self::group::{Group, TIMEOUT, long_elections, open_session, restart, short_elections};
 use super::{
     RaftHandle, RaftNode, RaftSettings, inspect, rescue,
     transport::{identity, snapshot_transfer::TransferHeader, wire::WireVoteRequest},
@@ -1028,7 +1028,7 @@ async fn removal_of_one_voter_passes_through_a_joint_membership() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_overrides_only_the_leader_lease_of_the_leader_that_began_it() {
-    let group = Group::start_with(3, |settings| settings.election_timeout_max *= 8).await;
+    let group = Group::start_with(3, long_elections).await;
     group.open_session().await;
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;

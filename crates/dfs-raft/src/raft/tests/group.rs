@@ -41,6 +41,13 @@ pub(super) fn short_elections(settings: &mut RaftSettings) {
     settings.election_timeout_max /= 2;
 }
 
+/// Lengthens the election timeout, for tests that need one leader to keep its quorum throughout.
+/// With the usual timeout, it may lose the quorum when a busy machine pauses the test for half a
+/// second. The timeout stays below [`TIMEOUT`], because the first election may have to be repeated.
+pub(super) fn long_elections(settings: &mut RaftSettings) {
+    settings.election_timeout_max *= 8;
+}
+
 impl Group {
     /// Starts a group of `count` nodes, and waits until all of them are members.
     pub(super) async fn start(count: u64) -> Self {

@@ -6,7 +6,7 @@ use dfs_test_wait::wait_until;
 
 use super::{
     corrupt_store::purge_log,
-    group::{Group, TIMEOUT},
+    group::{Group, TIMEOUT, long_elections},
     sessions, short_log,
 };
 use crate::raft::{log::compaction::ENTRY_MEMORY_BYTES, transport::peer::Peer};
@@ -29,6 +29,9 @@ impl Fixture {
     async fn start(entries_max: u64) -> Self {
         let group = Group::start_with(3, |settings| {
             short_log(settings, SNAPSHOT_THRESHOLD);
+            // A leader that loses its quorum aborts its snapshot transfers, and a former leader
+            // keeps no entries for followers.
+            long_elections(settings);
             settings.log_retention.memory_bytes = entries_max * ENTRY_MEMORY_BYTES;
         })
         .await;

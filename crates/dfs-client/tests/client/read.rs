@@ -329,7 +329,7 @@ async fn expired_capabilities_are_renewed_without_blaming_a_node() {
     let cluster = Cluster::start(1, 3).await;
     let data = pattern(2 * CHUNK, 12);
     let ino = put(&cluster.connect().await, "f", &data).await.ino();
-    let dfs = cluster.connect_impatient().await;
+    let dfs = cluster.connect().await;
     cluster
         .meta()
         .inject("GetLayout", Fault::ExpireCapabilities, 1);
@@ -383,10 +383,30 @@ async fn unresponsive_replica_is_hedged() {
     let data = pattern(12 * CHUNK, 9);
     let ino = put(&cluster.connect().await, "f", &data).await.ino();
     let dfs = Client::connect(options).await.expect("connects");
-    cluster.storage[0].inject("GetChunk", Fault::HoldRequest, ALWAYS);
-    let found = timeout(TEST_TIMEOUT, content(&dfs, ino)).await;
+    let reader = dfs.open_file(ino).await.expect("opens").reader();
+    // The client chooses the replica, so a node that it has asked is the one that stays silent.
+    cluster.inject_storage("GetChunk", Fault::HoldRequest);
+    let heal_others = async {
+        let asked = || {
+            cluster
+                .storage
+                .iter()
+                .position(|node| node.calls("GetChunk") > 0)
+        };
+        wait_until("a replica is asked", || asked().is_some()).await;
+        let silent = asked();
+        for (index, node) in cluster.storage.iter().enumerate() {
+            if Some(index) != silent {
+                node.heal();
+            }
+        }
+    };
+    let reads = async {
+        tokio::join!(check(&reader, &data, CHUNK, 4096), heal_others);
+        content(&dfs, ino).await
+    };
+    let found = timeout(TEST_TIMEOUT, reads).await;
     assert!(found.expect("another replica responds") == data);
-    assert!(cluster.storage[0].calls("GetChunk") > 0);
 }
 
 #[tokio::test]

@@ -79,28 +79,34 @@ async fn single_node_forms_serves_and_restarts() {
 async fn three_nodes_elect_commit_and_fail_over() {
     let mut group = Group::start(3).await;
     let first = group.open_session().await;
-    let leader = group.leader().await;
-    let follower = (leader + 1) % 3;
-    let mut leadership = group.handle(follower).leadership();
-    timeout(TIMEOUT, leadership.wait_for(|now| now.leader.is_some()))
+    let check_follower = async {
+        loop {
+            let leader = group.leader().await;
+            let follower = group.handle((leader + 1) % 3);
+            let address = group.settings(leader).me.address;
+            let mut leadership = follower.leadership();
+            let known = leadership.wait_for(|now| now.leader.is_some());
+            let term = known.await.unwrap().term;
+            let written = open_session(follower, Uuid::random(), "").await;
+            let read = follower.read_linearizable(|_| ()).await;
+            // A pause of the test may have caused an election.
+            let is_stable = [leader, (leader + 1) % 3].into_iter().all(|at| {
+                let leadership = group.handle(at).leadership();
+                let now = leadership.borrow();
+                now.term == term && now.leader.is_some() && now.is_leader == (at == leader)
+            });
+            if is_stable {
+                break (written.unwrap_err(), read.unwrap_err(), address);
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    let (written, read, address) = timeout(TIMEOUT, check_follower)
         .await
-        .expect("learns the leader")
-        .unwrap();
-    let rejected = open_session(group.handle(follower), Uuid::random(), "")
-        .await
-        .unwrap_err();
-    assert_eq!(rejected.code, ErrorCode::NotLeader);
-    assert_eq!(
-        rejected.leader,
-        Some(group.settings(leader).me.address),
-        "the error names the leader"
-    );
-    let rejected = group
-        .handle(follower)
-        .read_linearizable(|_| ())
-        .await
-        .unwrap_err();
-    assert_eq!(rejected.code, ErrorCode::NotLeader);
+        .expect("learns the leader");
+    assert_eq!(written.code, ErrorCode::NotLeader);
+    assert_eq!(written.leader, Some(address), "the error names the leader");
+    assert_eq!(read.code, ErrorCode::NotLeader);
 
     let leader = timeout(TIMEOUT, async {
         loop {
@@ -121,11 +127,7 @@ async fn three_nodes_elect_commit_and_fail_over() {
     group.stop(leader).await;
     let next = group.leader().await;
     assert_ne!(next, leader);
-    let there = group
-        .handle(next)
-        .read_linearizable(|state| state.cluster().session(first).is_some())
-        .await
-        .unwrap();
+    let there = group.has_session(first).await;
     assert!(there, "the new leader has what the old one acknowledged");
     let second = group.open_session().await;
     assert!(second > first);
@@ -147,14 +149,7 @@ async fn whole_group_restarts() {
     for at in 0..3 {
         group.restart(at).await;
     }
-    let leader = group.leader().await;
-    assert!(
-        group
-            .handle(leader)
-            .read_linearizable(|state| state.cluster().session(session).is_some())
-            .await
-            .unwrap()
-    );
+    assert!(group.has_session(session).await);
     group.end().await;
 }
 
@@ -347,14 +342,7 @@ async fn wiped_node_does_not_elect_leader_that_lacks_entries() {
         "node {elected:?} leads without an acknowledged entry"
     );
     group.restart(leader).await;
-    let leader = group.leader().await;
-    assert!(
-        group
-            .handle(leader)
-            .read_linearizable(|state| state.cluster().session(session).is_some())
-            .await
-            .unwrap()
-    );
+    assert!(group.has_session(session).await);
     group.end().await;
 }
 
@@ -600,14 +588,17 @@ async fn replaced_machine_cannot_rejoin() {
     let (steps, _) = tokio::sync::mpsc::channel(1);
     let place = group.settings(lost).me;
     timeout(TIMEOUT, async {
-        // For a moment, the stopped node still counts as reachable.
-        while let Err(error) = group
-            .handle(leader)
-            .member_admin()
-            .add(&place, None, &steps)
-            .await
-        {
-            assert_eq!(error.code, ErrorCode::NotPermitted, "{error}");
+        let mut may_be_applied = false;
+        loop {
+            let members = group.handle(group.leader().await).member_admin();
+            match members.add(&place, None, &steps).await {
+                Ok(()) => break,
+                Err(error) if error.code == ErrorCode::AlreadyExists && may_be_applied => break,
+                // A pause of the test has cost the leader its quorum.
+                Err(error) if error.code.is_retryable() => may_be_applied = true,
+                // For a moment, the stopped node still counts as reachable.
+                Err(error) => assert_eq!(error.code, ErrorCode::NotPermitted, "{error}"),
+            }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
@@ -616,19 +607,8 @@ async fn replaced_machine_cannot_rejoin() {
     group.joined(lost).await;
 
     // Test both cases: another node leads, or the replacement itself.
-    for target in [None, Some(place.name.as_str())] {
-        if target.is_some() {
-            timeout(
-                TIMEOUT,
-                group
-                    .handle(leader)
-                    .member_admin()
-                    .transfer_leadership(target),
-            )
-            .await
-            .expect("ends")
-            .unwrap();
-        }
+    for target in [leader, lost] {
+        feature_version::lead(&group, target).await;
         let back = restart(copy(&kept, "first")).await;
         let message = timeout(TIMEOUT, back.node.failed())
             .await
@@ -803,10 +783,14 @@ async fn read_lease_is_bounded_by_shortest_voter_lease() {
     group.stop(0).await;
     group.settings[0].election_timeout_max = Duration::from_secs(60);
     group.restart(0).await;
-    feature_version::lead(&group, 0).await;
     let read_lease = group.node(0).read_lease();
     timeout(TIMEOUT, async {
-        while read_lease.renew().await.is_err() {
+        loop {
+            // After a pause of the test, the other two elect one of themselves.
+            feature_version::lead(&group, 0).await;
+            if read_lease.renew().await.is_ok() {
+                break;
+            }
             tokio::task::yield_now().await;
         }
     })
@@ -945,14 +929,7 @@ async fn members_tolerate_one_peer_in_another_cluster() {
         .expect("notices");
         assert_eq!(foreign_peers, [place.me.address.clone()].into());
     }
-    let leader = group.leader().await;
-    assert!(
-        group
-            .handle(leader)
-            .read_linearizable(|state| state.cluster().session(session).is_some())
-            .await
-            .unwrap()
-    );
+    assert!(group.has_session(session).await);
     drop(leadership);
     foreign.stop().await;
     group.end().await;
@@ -996,7 +973,8 @@ async fn node_stops_when_peers_are_in_another_cluster() {
 async fn removal_of_one_voter_passes_through_a_joint_membership() {
     use openraft::{RaftLogReader as _, entry::RaftEntry as _};
 
-    let group = Group::start(3).await;
+    // An election in the middle of the removal would make the next attempt remove another voter.
+    let group = Group::start_with(3, long_elections).await;
     let leader = timeout(TIMEOUT, async {
         loop {
             group.open_session().await;

@@ -191,6 +191,25 @@ impl Group {
             .unwrap();
     }
 
+    /// Asks the leader whether `session` exists, as a client would. A pause of the test may depose
+    /// a leader at any moment.
+    pub(super) async fn has_session(&self, session: SessionId) -> bool {
+        timeout(TIMEOUT, async {
+            loop {
+                let leader = self.handle(self.leader().await);
+                let read =
+                    leader.read_linearizable(|state| state.cluster().session(session).is_some());
+                match read.await {
+                    Ok(exists) => break exists,
+                    Err(error) => assert!(error.code.is_retryable(), "{error}"),
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+        .expect("no response")
+    }
+
     /// Finds the leader and opens a session, as a client would.
     pub(super) async fn open_session(&self) -> SessionId {
         self.open_session_with("test").await

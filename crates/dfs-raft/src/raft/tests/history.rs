@@ -3,7 +3,8 @@
 
 use dfs_fsm::Command;
 use dfs_proto::{convert::id_bytes, status::RpcError, v1};
-use dfs_test_wait::wait_until;
+use dfs_test_wait::{wait_until, wait_until_async};
+use dfs_types::ErrorCode;
 use openraft::{
     entry::RaftEntry as _, raft::AppendEntriesRequest, storage::RaftLogStorageExt as _,
 };
@@ -22,7 +23,6 @@ use crate::{
 /// the entry has never reached the others or they were rolled back.
 struct Divergence {
     group: Group,
-    leader: usize,
     keeper: usize,
     entry: LogId,
 }
@@ -40,7 +40,7 @@ impl Divergence {
             incarnation: 1,
             ..Default::default()
         });
-        apply(&group, keeper, register).await;
+        apply(&group, register).await;
         let index = group.acknowledged_index().await;
         for at in 0..3 {
             group.applied(at, index).await;
@@ -64,18 +64,24 @@ impl Divergence {
         for at in (0..3).filter(|at| *at != keeper) {
             group.restart(at).await;
         }
-        let leader = group.leader().await;
+        group.leader().await;
         Self {
             group,
-            leader,
             keeper,
             entry,
         }
     }
 
+    /// Confirms the history of both other nodes, because a pause of the test may change the leader.
+    fn establish(&self) {
+        for at in (0..3).filter(|at| *at != self.keeper) {
+            self.group.handle(at).history().establish();
+        }
+    }
+
     /// Sends the keeper a message of the leader that contradicts the entry.
     async fn contradict(&self) -> Result<(), RpcError> {
-        let node = self.group.node(self.leader);
+        let node = self.group.node(self.group.leader().await);
         let vote = node.log().vote().unwrap();
         let probe = AppendEntriesRequest::<TypeConfig> {
             vote,
@@ -104,9 +110,21 @@ impl Divergence {
     }
 }
 
-async fn apply(group: &Group, leader: usize, command: Command) {
-    let outcome = group.handle(leader).propose(command).await;
-    outcome.unwrap().unwrap();
+/// Applies `command` through whichever node leads.
+async fn apply(group: &Group, command: Command) {
+    wait_until_async("a leader accepts the command", async || {
+        let leader = group.handle(group.leader().await);
+        match leader.propose(command.clone()).await {
+            Err(error) if matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable) => {
+                false
+            }
+            outcome => {
+                outcome.unwrap().unwrap();
+                true
+            }
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -114,7 +132,7 @@ async fn entry_is_kept_until_the_leader_is_confirmed() {
     let mut case = Divergence::start().await;
     case.group.restart(case.keeper).await;
     case.assert_kept().await;
-    case.group.handle(case.leader).history().establish();
+    case.establish();
     case.end_after_catching_up().await;
 }
 
@@ -123,12 +141,12 @@ async fn entry_is_kept_from_a_disputed_leader_until_the_loss_is_accepted() {
     let mut case = Divergence::start().await;
     let evidence = "storage-1 has seen more".to_owned();
     let conflict = Command::ReportTimelineConflict(evidence);
-    apply(&case.group, case.leader, conflict).await;
-    case.group.handle(case.leader).history().establish();
+    apply(&case.group, conflict).await;
+    case.establish();
     case.group.restart(case.keeper).await;
     case.assert_kept().await;
     let accept = Command::AcceptTimeline(v1::LogAcceptTimeline { epoch: 1, leap: 1 });
-    apply(&case.group, case.leader, accept).await;
+    apply(&case.group, accept).await;
     case.end_after_catching_up().await;
 }
 
@@ -137,7 +155,8 @@ async fn unconfirmed_leader_that_needs_the_node_makes_progress() {
     let mut case = Divergence::start().await;
     case.group.restart(case.keeper).await;
     case.assert_kept().await;
-    case.group.stop(3 - case.leader - case.keeper).await;
+    let leader = case.group.leader().await;
+    case.group.stop(3 - leader - case.keeper).await;
     case.group.open_session().await;
     case.end_after_catching_up().await;
 }

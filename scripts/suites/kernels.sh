@@ -9,8 +9,8 @@
 declare -A release_of=([5.10]=bullseye [6.1]=bookworm)
 versions=(5.10 6.1)
 # Filters for the tests whose outcome depends on how the kernel caches names, attributes and pages, or ends a mount.
-tests=(open_files:: open_model:: mapped:: coherence:: rename:: linearizability:: main_job::files_on_a_mount
-    hangs::blocked_processes hangs::df_ls hangs::hung_or_dead_mount hangs::killed_mount hangs::status_socket)
+tests=(open_files:: open_model:: new_files:: rewrites:: mapped:: coherence:: rename:: linearizability::
+    main_job::files_on_a_mount hangs::blocked_processes hangs::df_ls hangs::hung_or_dead_mount hangs::killed_mount hangs::status_socket)
 # This one has nothing to do with the kernel, and a step of it takes longer than its timeout in an emulator.
 excluded=open_files::commit_that_advances
 [ $# -lt 1 ] || versions=("$1")

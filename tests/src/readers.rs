@@ -2,10 +2,11 @@
 
 use std::{
     fs::File,
-    io::{self, Read as _},
+    io,
     os::{fd::AsRawFd as _, unix::fs::FileExt as _},
 };
 
+use anyhow::{Result, ensure};
 use rustix::fs::{MemfdFlags, memfd_create, sendfile};
 
 /// A system call that reads a file.
@@ -24,46 +25,92 @@ impl ReadMethod {
     pub const ALL: [Self; 3] = [Self::Read, Self::Map, Self::Sendfile];
 }
 
-/// Reads `length` bytes at `offset`, or fewer at the end of the file. A mapping shows that end only
-/// in whole pages, so with [`ReadMethod::Map`] the range must lie within the file.
+/// Reads `length` bytes at `offset` with a single call, so that a short count is not hidden. A
+/// mapping shows the end of the file only in whole pages, so with [`ReadMethod::Map`] the range must
+/// lie within the file.
 ///
 /// # Errors
-/// A system call fails.
+/// A system call fails. An access to a mapping that would raise SIGBUS fails with `EFAULT`.
 pub fn read(file: &File, method: ReadMethod, offset: u64, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length];
-    let filled = match method {
+    let count = match method {
         _ if length == 0 => 0,
-        ReadMethod::Read => fill(length, |filled| {
-            file.read_at(&mut bytes[filled..], offset + filled as u64)
-        })?,
+        ReadMethod::Read => file.read_at(&mut bytes, offset)?,
         ReadMethod::Map => {
             let mapping = SharedMapping::new(file, offset as usize + length, libc::PROT_READ)?;
-            let mut copy = scratch_file()?;
-            let filled = fill(length, |filled| {
-                // SAFETY: the range lies within the mapping. The kernel reads it, so a page that
-                // the file lacks makes the call fail, where an access by this process would raise
-                // SIGBUS.
-                let written = unsafe {
-                    let source = mapping.address.byte_add(offset as usize + filled);
-                    libc::pwrite(copy.as_raw_fd(), source, length - filled, filled as i64)
-                };
-                usize::try_from(written).map_err(|_| io::Error::last_os_error())
-            })?;
-            copy.read_exact(&mut bytes[..filled])?;
-            filled
+            let copy = scratch_file()?;
+            // SAFETY: the range lies within the mapping. The kernel reads it, so a page that the
+            // file lacks ends the call, where an access by this process would raise SIGBUS.
+            let written = unsafe {
+                let source = mapping.address.byte_add(offset as usize);
+                libc::pwrite(copy.as_raw_fd(), source, length, 0)
+            };
+            if usize::try_from(written).map_err(|_| io::Error::last_os_error())? < length {
+                return Err(io::Error::from_raw_os_error(libc::EFAULT));
+            }
+            copy.read_exact_at(&mut bytes, 0)?;
+            length
         }
         ReadMethod::Sendfile => {
             let copy = scratch_file()?;
             let mut position = offset;
-            let filled = fill(length, |filled| {
-                Ok(sendfile(&copy, file, Some(&mut position), length - filled)?)
-            })?;
-            copy.read_exact_at(&mut bytes[..filled], 0)?;
-            filled
+            let count = sendfile(&copy, file, Some(&mut position), length)?;
+            copy.read_exact_at(&mut bytes[..count], 0)?;
+            count
         }
     };
-    bytes.truncate(filled);
+    bytes.truncate(count);
     Ok(bytes)
+}
+
+/// Returns what a read of `length` bytes at `offset` gets from a file with this `content`.
+#[must_use]
+pub fn part(content: &[u8], offset: usize, length: usize) -> &[u8] {
+    &content[offset.min(content.len())..(offset + length).min(content.len())]
+}
+
+/// Checks the `bytes` that a read of `length` bytes at `offset` has returned while the file had any
+/// of `versions`. Each byte must be that of a version at its offset. pread(2) must end where a read
+/// of one version would, and the other methods anywhere between those ends.
+///
+/// # Errors
+/// No version explains the length or one of the bytes.
+pub fn check<'a>(
+    versions: impl IntoIterator<Item = &'a Vec<u8>>,
+    method: ReadMethod,
+    offset: usize,
+    length: usize,
+    bytes: &[u8],
+) -> Result<()> {
+    let parts: Vec<&[u8]> = versions
+        .into_iter()
+        .map(|version| part(version, offset, length))
+        .collect();
+    if parts.contains(&bytes) {
+        return Ok(());
+    }
+    let count = bytes.len();
+    let counts: Vec<usize> = parts.iter().map(|part| part.len()).collect();
+    let is_count_possible = match method {
+        ReadMethod::Read => counts.contains(&count),
+        ReadMethod::Map | ReadMethod::Sendfile => {
+            counts.iter().any(|end| *end <= count) && counts.iter().any(|end| *end >= count)
+        }
+    };
+    ensure!(
+        is_count_possible,
+        "got {count} bytes instead of one of {counts:?}"
+    );
+    for (index, byte) in bytes.iter().enumerate() {
+        let mut allowed = parts.iter().map(|part| part.get(index));
+        ensure!(
+            allowed.any(|allowed| allowed == Some(byte)),
+            "got {byte} at offset {} instead of one of {:?}",
+            offset + index,
+            parts.iter().map(|part| part.get(index)).collect::<Vec<_>>()
+        );
+    }
+    Ok(())
 }
 
 /// Stores `data` at `offset` through a mapping, and has the kernel pass the pages on to the mount,
@@ -100,18 +147,6 @@ pub fn store(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
 pub fn page_bytes() -> usize {
     // SAFETY: plain library call without pointers.
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
-}
-
-/// Calls `step` with the number of bytes so far, until it has delivered `length` or delivers none.
-fn fill(length: usize, mut step: impl FnMut(usize) -> io::Result<usize>) -> io::Result<usize> {
-    let mut filled = 0;
-    while filled < length {
-        match step(filled)? {
-            0 => break,
-            count => filled += count,
-        }
-    }
-    Ok(filled)
 }
 
 fn scratch_file() -> io::Result<File> {

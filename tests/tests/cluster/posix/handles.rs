@@ -9,7 +9,10 @@ use std::{
     },
     path::Path,
     process::{Child, ChildStdin, Command, Stdio},
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        atomic::{AtomicUsize, Ordering},
+        mpsc,
+    },
     thread,
 };
 
@@ -395,21 +398,34 @@ fn appends_continue_after_failed_append() -> Result<()> {
     let mount = cluster.mount_with("timeout=8s")?;
     let path = mount.join("log");
     files::write(&path, b"one ")?;
-    let mut log = fs::OpenOptions::new().append(true).open(&path)?;
     for node in 1..=3 {
         cluster.kill(&format!("storage-{node}"))?;
     }
-    log.write_all(b"lost ")?;
-    let errno = files::errno(log.sync_all());
-    ensure!(errno == libc::EIO || errno == libc::ENOSPC, "errno {errno}");
-    // write(2) and close(2) each report the loss once, too.
-    ensure!(files::errno(log.write(b"rejected ")) == errno);
-    ensure!(files::errno(files::close(log.try_clone()?)) == errno);
-    cluster.start_all()?;
-    log.write_all(b"two")?;
-    log.sync_all()?;
-    files::close(log)?;
-    ensure!(fs::read(&path)? == b"one two");
+    // Dead nodes have no room, but that is no reason to report a full disk.
+    cluster.wait_alive(0)?;
+    let (failure_sender, failure) = mpsc::channel();
+    let (recovery_sender, recovery) = mpsc::channel();
+    let log_path = path.clone();
+    let appender = thread::spawn(move || {
+        // SAFETY: this thread uses only the descriptor that it opens.
+        unsafe { files::unshare_descriptors() }?;
+        let mut log = fs::OpenOptions::new().append(true).open(log_path)?;
+        log.write_all(b"kept ")?;
+        ensure!(files::errno(log.sync_all()) == libc::EIO);
+        log.write_all(b"accepted ")?;
+        failure_sender.send(())?;
+        recovery.recv()?;
+        log.write_all(b"two")?;
+        log.sync_all()?;
+        Ok(files::close(log)?)
+    });
+    // Without a message, the thread has ended with the error that is reported below.
+    if failure.recv().is_ok() {
+        cluster.start_all()?;
+        recovery_sender.send(())?;
+    }
+    appender.join().expect("does not panic")?;
+    ensure!(fs::read(&path)? == b"one kept accepted two");
     cluster.finish([mount])
 }
 

@@ -5,12 +5,12 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::FileExt as _,
     path::Path,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use dfs_tests::{
     Cluster, files,
     readers::{self, ReadMethod},
@@ -22,6 +22,8 @@ use crate::monitoring::metrics::{MetricsPage, start_with_metrics};
 
 /// Pause of a program that watches a file, which leaves the processors to its writer.
 const FOLLOWER_PAUSE: Duration = Duration::from_millis(2);
+/// Length of each append to a file that such a program watches.
+const LINE_BYTES: usize = 100;
 
 fn open(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).open(path)?)
@@ -161,13 +163,7 @@ fn pages_beyond_the_end_are_readable_after_a_remote_truncation_and_an_append() -
             file.sync_all()?;
         }
         let read = |offset, length| readers::read(&file, ReadMethod::Sendfile, offset, length);
-        // The mount drops those pages in the background, and only fsync(2) waits for that. A read
-        // that overlaps it may be interrupted (see "Limitations" in `docs/semantics.md`), but gets
-        // no zeros.
-        match read(18_000, 10) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted && !is_synced => {}
-            beyond_the_end => ensure!(beyond_the_end?.is_empty()),
-        }
+        ensure!(read(18_000, 10)?.is_empty());
         file.sync_all()?;
         ensure!(read(0, 1 << 16)? == [2; 3000]);
     }
@@ -188,9 +184,8 @@ fn live_reader_sees_each_commit_without_a_sync_of_its_own() -> Result<()> {
         writer.write_all_at(&[round; LENGTH], 0)?;
         writer.sync_all()?;
         for reader in &descriptors {
-            let mut seen = [0; LENGTH];
-            reader.read_exact_at(&mut seen, 0)?;
-            ensure!(seen == [round; LENGTH], "round {round} reads {}", seen[0]);
+            let seen = readers::read(reader, ReadMethod::Read, 0, 2 * LENGTH)?;
+            ensure!(seen == [round; LENGTH], "round {round}: {:?}", seen.first());
         }
     }
     drop(descriptors);
@@ -211,7 +206,7 @@ fn write_beyond_an_outdated_size_does_not_hide_what_another_mount_has_added() ->
         other.sync_all()?;
         // In some round, the page is read again before the kernel has been told the new size.
         thread::sleep(Duration::from_micros(round * 500));
-        file.read_exact_at(&mut [0; 10], 0)?;
+        ensure!(readers::read(&file, ReadMethod::Read, 0, 10)? == [1; 10]);
         file.write_all_at(&[2], 10_000)?;
         rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive)?;
         let seen = readers::read(&file, ReadMethod::Map, 0, 5000)?;
@@ -255,9 +250,11 @@ fn growth_on_another_mount_changes_no_byte_of_an_append() -> Result<()> {
 
 #[test]
 fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
-    const RECORDS_PER_CASE: u64 = 25;
-    let records = RECORDS_PER_CASE * size::cases(size::scaled(40, 800))?;
-    let record = [b'x'; 100];
+    const RECORDS_PER_CASE: usize = 25;
+    let records = RECORDS_PER_CASE * size::cases(size::scaled(40, 800))? as usize;
+    let bytes = (1..=u8::MAX).cycle();
+    let content: &Vec<u8> = &bytes.take(records * LINE_BYTES).collect();
+    let synced_bytes = &AtomicUsize::new(0);
     let mut cluster = Cluster::builder().start()?;
     let writing = cluster.mount()?;
     let following = cluster.mount()?;
@@ -286,14 +283,15 @@ fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
         }
         for method in ReadMethod::ALL {
             threads.push(scope.spawn(move || {
-                let length = follow(path, method, is_written)?;
-                ensure!(length == records * 100, "{method:?} has got {length} bytes");
-                Ok(())
+                follow(path, method, content, synced_bytes, is_written)
+                    .with_context(|| format!("{method:?}"))
             }));
         }
-        let written = (0..records).try_for_each(|_| {
-            log.write_all(&record)?;
-            log.sync_all()
+        let written = content.chunks(LINE_BYTES).try_for_each(|record| {
+            log.write_all(record)?;
+            log.sync_all()?;
+            synced_bytes.fetch_add(record.len(), Ordering::SeqCst);
+            io::Result::Ok(())
         });
         is_written.store(true, Ordering::Relaxed);
         written?;
@@ -305,8 +303,14 @@ fn followers_of_a_growing_file_see_no_zeros() -> Result<()> {
     cluster.finish([writing, following])
 }
 
-/// Reads a growing file until `is_written`, and then its rest. Returns the number of bytes.
-fn follow(path: &Path, method: ReadMethod, is_written: &AtomicBool) -> Result<u64> {
+/// Reads a file that grows towards `content` until `is_written`, and then its rest.
+fn follow(
+    path: &Path,
+    method: ReadMethod,
+    content: &[u8],
+    synced_bytes: &AtomicUsize,
+    is_written: &AtomicBool,
+) -> Result<()> {
     let file = File::open(path)?;
     let mut offset = 0;
     loop {
@@ -314,19 +318,27 @@ fn follow(path: &Path, method: ReadMethod, is_written: &AtomicBool) -> Result<u6
         if is_last {
             file.sync_all()?;
         }
+        let synced = synced_bytes.load(Ordering::SeqCst);
         let length = match method {
-            ReadMethod::Map => (file.metadata()?.len() - offset) as usize,
-            ReadMethod::Read | ReadMethod::Sendfile if is_last => 4 << 20,
-            ReadMethod::Read | ReadMethod::Sendfile => 64 << 10,
+            ReadMethod::Map => file.metadata()?.len() as usize - offset,
+            ReadMethod::Read | ReadMethod::Sendfile => content.len() + 1 - offset,
         };
-        let bytes = readers::read(&file, method, offset, length)?;
+        let bytes = readers::read(&file, method, offset as u64, length)?;
         ensure!(
-            !bytes.contains(&0),
-            "{method:?} has got zeros after {offset}"
+            content[offset..].starts_with(&bytes),
+            "wrong bytes after {offset}"
         );
-        offset += bytes.len() as u64;
+        offset += bytes.len();
+        ensure!(
+            offset.is_multiple_of(LINE_BYTES),
+            "no version ends at {offset}"
+        );
+        // Without another call, sendfile(2) learns of a commit only after a delay.
+        if is_last || method != ReadMethod::Sendfile {
+            ensure!(offset >= synced, "the read ends at {offset} of {synced}");
+        }
         if is_last {
-            return Ok(offset);
+            return Ok(());
         }
         thread::sleep(FOLLOWER_PAUSE);
     }

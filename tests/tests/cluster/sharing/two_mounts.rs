@@ -2,16 +2,15 @@
 
 use std::{
     fs::{self, File},
-    io::{BufRead as _, BufReader, ErrorKind, Read as _, Write},
+    io::{BufRead as _, BufReader, Read as _, Write},
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
     process::{Command, Stdio},
     sync::{
         Barrier,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     thread,
-    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -296,7 +295,8 @@ fn concurrent_creators_share_one_inode() -> Result<()> {
 /// Whether `file` begins with `expected`.
 fn starts_with(file: &File, expected: &[u8]) -> bool {
     let mut found = vec![0; expected.len()];
-    file.read_exact_at(&mut found, 0).is_ok() && found == expected
+    let count = file.read_at(&mut found, 0).expect("reads");
+    found[..count] == *expected
 }
 
 /// A database overwrites a preallocated log, and its replication processes keep that open.
@@ -316,61 +316,9 @@ fn open_readers_follow_overwrites() -> Result<()> {
         written.extend(record);
         ensure!(starts_with(&local, &written), "record {number}");
         writer.sync_data()?;
-        wait::within("the remote reader follows", wait::SEEN_WITHIN, || {
-            starts_with(&remote, &written)
-        })?;
+        ensure!(starts_with(&remote, &written), "record {number}");
     }
     drop((local, remote, writer));
-    cluster.finish([one, other])
-}
-
-/// Calls `shorten` 150 times while another thread reads the start of `path`, which never contains
-/// a zero.
-fn ensure_reader_sees_no_zeros(path: &Path, shorten: impl Fn(usize) -> Result<()>) -> Result<()> {
-    let is_done = AtomicBool::new(false);
-    let mut file = File::open(path)?;
-    thread::scope(|scope| {
-        let reader = scope.spawn(|| {
-            let mut page = [0; 4096];
-            for round in (0_u64..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
-                if round.is_multiple_of(1000) {
-                    file = File::open(path)?;
-                }
-                match file.read_at(&mut page, 0) {
-                    Ok(length) => ensure!(!page[..length].contains(&0), "zeros in {length} bytes"),
-                    Err(error) => ensure!(error.kind() == ErrorKind::Interrupted, error),
-                }
-            }
-            Ok(())
-        });
-        let outcome = (0..150).try_for_each(shorten);
-        is_done.store(true, Ordering::Relaxed);
-        reader.join().expect("the reader does not panic")?;
-        outcome
-    })
-}
-
-#[test]
-fn readers_see_no_zeros_when_a_file_is_shortened() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
-    let one = cluster.mount()?;
-    let other = cluster.mount()?;
-    let path = one.join("f");
-    files::write(&path, &[1; 9000])?;
-    ensure_reader_sees_no_zeros(&other.join("f"), |round| {
-        Ok(files::write(
-            &path,
-            &vec![1; [20_000, 3000, 1000][round % 3]],
-        )?)
-    })
-    .context("on another mount")?;
-    let writer = File::options().write(true).open(&path)?;
-    ensure_reader_sees_no_zeros(&path, |_| {
-        writer.write_all_at(&[1; 2000], 1000)?;
-        Ok(writer.set_len(1000)?)
-    })
-    .context("on the same mount")?;
-    drop(writer);
     cluster.finish([one, other])
 }
 
@@ -447,8 +395,7 @@ fn writes_commit_after_remote_rename() -> Result<()> {
     fs::rename(here.join("new"), here.join("log"))?;
     log.write_all_at(b"two", 3)?;
     files::close(log)?;
-    let seen = || fs::read(there.join("log.1")).is_ok_and(|bytes| bytes == b"onetwo");
-    wait::within("the renamed file has both writes", wait::SEEN_WITHIN, seen)?;
+    ensure!(fs::read(there.join("log.1"))? == b"onetwo");
     ensure!(fs::read(there.join("log"))? == b"new");
     cluster.finish([here, there])
 }
@@ -475,31 +422,6 @@ fn reader_sees_appends_of_its_own_mount_only_at_their_final_offsets() -> Result<
     ensure!(seen == fs::read_to_string(mounts[1].join("log"))?, "{seen}");
     drop(reader);
     cluster.finish(mounts)
-}
-
-/// Checks the kernel's part, in the rounds that are fast enough on this machine. Its counterpart
-/// in `dfs-vfs` stops the clock, and so always checks the mount's part.
-#[test]
-fn short_lived_reader_gets_one_version_of_a_rewritten_file() -> Result<()> {
-    const FRESH_TIME: Duration = Duration::from_millis(100);
-    let mut cluster = Cluster::builder().start()?;
-    let writer = cluster.mount()?;
-    let reader = cluster.mount()?;
-    for round in 0..20 {
-        let name = format!("status{round}");
-        files::write(&writer.join(&name), b"old")?;
-        let opened_at = Instant::now();
-        let mut file = File::open(reader.join(&name))?;
-        let mut content = [0; 64];
-        let mut length = file.read(&mut content)?;
-        files::write(&writer.join(&name), b"new and longer")?;
-        length += file.read(&mut content[length..])?;
-        if opened_at.elapsed() < FRESH_TIME {
-            ensure!(&content[..length] == b"old", "round {round}");
-        }
-        ensure!(fs::read(reader.join(&name))? == b"new and longer");
-    }
-    cluster.finish([writer, reader])
 }
 
 #[test]
@@ -571,16 +493,21 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
         let name = format!("log {is_kept_open}");
         files::write(&one.join(&name), &content[..1000])?;
         ensure!(other.join(&name).exists());
+        let committed_bytes = AtomicUsize::new(1000);
         let read = |mount: &Mount| -> Result<()> {
             let mut file = File::open(mount.join(&name))?;
             let mut at = 0;
             let mut buffer = vec![0; 100_000];
             while at < content.len() {
                 let more = || {
-                    file.read(&mut buffer)
-                        .map_or_else(|error| Some(Err(error)), |n| (n > 0).then_some(Ok(n)))
+                    let committed = committed_bytes.load(Ordering::SeqCst);
+                    let count_min = committed.saturating_sub(at).min(buffer.len());
+                    let count = file.read(&mut buffer).expect("reads");
+                    assert!(count >= count_min, "{count} of {count_min} bytes at {at}");
+                    (count > 0).then_some(count)
                 };
-                let read = wait::until_some("more data is readable", more)??;
+                let read = wait::until_some("more data is readable", more)?;
+                ensure!(at + read <= content.len(), "{read} bytes at {at}");
                 let wrong = buffer[..read]
                     .iter()
                     .zip(&content[at..])
@@ -606,9 +533,11 @@ fn reads_at_eof_during_appends_are_correct() -> Result<()> {
                     open_log.write_all(piece)?;
                     if round % 16 == 0 {
                         open_log.sync_all()?;
+                        committed_bytes.store(at + piece.len(), Ordering::SeqCst);
                     }
                 } else {
                     append()?.write_all(piece)?;
+                    committed_bytes.store(at + piece.len(), Ordering::SeqCst);
                 }
                 at += piece.len();
                 if at == content.len() {

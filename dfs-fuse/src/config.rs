@@ -97,13 +97,13 @@ pub(crate) struct Args {
         default_value = "5"
     )]
     pub(crate) commit_interval: DurationOrNone,
-    /// When other mounts see a new or rewritten file: at its first close or fsync (commit), or
-    /// while it is being written (live)
+    /// When other mounts see a new or rewritten file: as soon as it is opened (live), or
+    /// only when it is complete (commit)
     #[arg(
         long,
         env = "DFS_VISIBILITY",
         value_name = "WHEN",
-        default_value = "commit"
+        default_value = "live"
     )]
     pub(crate) visibility: Visibility,
     /// In directories that only this mount uses, return before a change is durable, as a local disk
@@ -193,7 +193,7 @@ Mount options (-o):
   allow_suid, allow_dev Honor set-user-ID bits and device files (off by default)
   attr_timeout=TIME     Maximum timeout of cached names and attributes [default: 1s]
   commit_interval=TIME  Interval between commits of open files [default: 5s]
-  visibility=live       Show new files to other mounts before they are closed
+  visibility=commit     Hide new files from other mounts until they are complete
   write_behind          Make changes durable within 1 s, as a local disk does
   hard                  Wait for an unreachable cluster instead of failing
   timeout=TIME          Deadline of an operation, including retries [default: 30s]
@@ -263,9 +263,9 @@ fn parse_staleness(text: &str) -> Result<Duration, String> {
 /// When other mounts first see a file that `open` created or truncated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Visibility {
-    /// At its first close or fsync, so that it appears complete.
+    /// When its writer has closed or synced it, so that it is whole or absent.
     Commit,
-    /// At the next background commit.
+    /// Before `open` returns.
     Live,
 }
 
@@ -309,12 +309,6 @@ pub(crate) enum UsageError {
     /// A mount option with a missing or unexpected value.
     #[error("mount option {0:?} {1}")]
     BadOption(String, &'static str),
-    /// `write_once` was combined with `visibility=live`.
-    #[error(
-        "cannot combine write_once with visibility=live: a write-once file is committed only when \
-         it is closed or synced; remove one of the options"
-    )]
-    LiveWriteOnce,
     /// `direct_io` was given for a writable mount.
     #[error(
         "cannot use direct_io on a writable mount: reads could miss stores to shared mappings; add \
@@ -377,9 +371,6 @@ impl Args {
                     .map(parse_address)
                     .collect::<Result<_, _>>()?;
             }
-        }
-        if parsed.write_once && parsed.visibility == Visibility::Live {
-            return Err(UsageError::LiveWriteOnce);
         }
         if parsed.stale.is_some() && !parsed.read_only {
             return Err(UsageError::StaleWritable);
@@ -756,12 +747,11 @@ mod tests {
     fn commit_options_are_parsed() {
         let defaults = parse("a:1 /m").expect("valid arguments");
         assert_eq!(defaults.commit_interval.0, Duration::from_secs(5));
-        assert_eq!(defaults.visibility, Visibility::Commit);
+        assert_eq!(defaults.visibility, Visibility::Live);
         assert!(!defaults.write_behind);
-        let args = parse("a:1 /m -o visibility=live,write_behind").expect("valid arguments");
-        assert_eq!(args.visibility, Visibility::Live);
+        let args = parse("a:1 /m -o visibility=commit,write_behind").expect("valid arguments");
+        assert_eq!(args.visibility, Visibility::Commit);
         assert!(args.write_behind);
-        assert!(message("a:1 /m -o write_once,visibility=live").contains("cannot combine"));
         assert!(message("a:1 /m -o direct_io").contains("add ro"));
     }
 

@@ -749,12 +749,11 @@ impl Filesystem for FuseAdapter {
         reply: ReplyData,
     ) {
         let fs = Arc::clone(&self.fs);
-        let caller = convert::caller(req);
         let work = async move {
             // The kernel sends a lock owner only for direct I/O. Other reads fill the page cache.
             match lock_owner {
                 Some(_) => fs.read(fh.0, offset, size as usize).await,
-                None => fs.read_pages(fh.0, offset, size as usize, caller).await,
+                None => fs.read_pages(fh.0, offset, size as usize).await,
             }
         };
         self.dispatcher.run(
@@ -782,6 +781,8 @@ impl Filesystem for FuseAdapter {
         // needs nothing here: the kernel follows the write with FSYNC.
         let (operation, position) = if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             (Operation::Write, WriteOffset::Mapped(offset))
+        } else if flags.0 & libc::O_APPEND != 0 && flags.0 & libc::O_DIRECT != 0 {
+            (Operation::Append, WriteOffset::DirectEnd { expected: offset })
         } else if flags.0 & libc::O_APPEND != 0 {
             (Operation::Append, WriteOffset::End { expected: offset })
         } else {

@@ -4,9 +4,13 @@
 //! already have applied part of it. It then releases whatever it opened or locked, but must not
 //! remove or truncate anything: another process may have written new data there since.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    future::poll_fn,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::Poll,
 };
 
 tokio::task_local! {
@@ -28,6 +32,19 @@ pub fn is_cancelled() -> bool {
     CANCELLED
         .try_with(|cancelled| cancelled.load(Ordering::Acquire))
         .unwrap_or(false)
+}
+
+/// Completes when [`is_cancelled`] is true. Registers no waker, so whoever sets the flag of a
+/// [`scope`] must poll that scope afterwards.
+pub async fn cancelled() {
+    poll_fn(|_| {
+        if is_cancelled() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
+    .await;
 }
 
 /// Propagates the current scope to `work`, which will run in another task.

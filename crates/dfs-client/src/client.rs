@@ -495,7 +495,7 @@ impl Client {
         // cluster has too few nodes for a write.
         let saved = files
             .writer()
-            .within_deadline(files.wait_for_salvage(), is_advancing, |_| false);
+            .within_deadline(files.wait_for_salvage(), is_advancing, |_, _| false);
         saved.await.map_err(|error| {
             error.to_error(self.meta(), "save uncommitted data to the trash".to_owned())
         })

@@ -9,6 +9,7 @@
 //! | `reader`, `read_plan` | reads, and fetching the layout                                  |
 //! | `writer`              | changes of the content, backpressure, write-back of full chunks |
 //! | `commit`, `resubmit`  | commits, also across the expiry of their session                |
+//! | `layout_change`       | truncations and holes that are committed at once, or never      |
 //! | `logged`              | a commit that the log of the mount option `write_behind` sends  |
 //! | `uncreated`           | the name and extended attributes before the first commit        |
 //! | `salvage`             | saving the dirty data of a failed file to the trash             |
@@ -44,6 +45,7 @@ mod commit;
 mod context;
 mod layers;
 mod layout_cache;
+mod layout_change;
 mod logged;
 mod new_inode;
 mod read_plan;
@@ -63,6 +65,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use bytes::Bytes;
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
@@ -93,7 +96,11 @@ pub(crate) use self::{
     layers::{LOGGED_FILE_BYTES_MAX, LoggableFile},
     logged::LoggedCommit,
 };
-pub use self::{layers::CommitOutcome, reader::FileReader};
+pub use self::{
+    layers::{CommitOutcome, ContentState},
+    layout_change::LayoutChange,
+    reader::FileReader,
+};
 use crate::{
     Error, NewFile, PinGuard, PutCondition, XattrMode,
     connection::meta_client::{MetaClient, Retry},
@@ -113,10 +120,18 @@ pub enum CommitMode {
     /// The caller waits until the commit has made no progress for the deadline, unless
     /// [`crate::Options::hard`] is set.
     Foreground,
+    /// Like `Foreground`, but waits up to 2 s for the end of an [`AppendEnd::MayContinue`] append.
+    BetweenAppends,
     /// The caller waits through an outage of any length.
     Background,
-    /// Like `Background`, but waits up to 2 s for the end of an [`AppendEnd::MayContinue`] append.
+    /// Like `Background`, but waits for the end of an append as `BetweenAppends` does.
     Periodic,
+}
+
+impl CommitMode {
+    fn waits_for_append(self) -> bool {
+        matches!(self, Self::BetweenAppends | Self::Periodic)
+    }
 }
 
 /// Whether an append is the last part of the application's `write` system call.
@@ -157,7 +172,8 @@ enum FileOrigin {
 /// before a write is accepted. If the cluster rejects an upload or a commit, the file *fails*: its
 /// changes are dropped, and reads, writes and commits return the error until
 /// [`ClusterFile::discard`] is called. After
-/// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash.
+/// [`Client::enable_salvage`](crate::Client::enable_salvage), the dropped data goes to the trash,
+/// and a full cluster counts as an outage, of which a waiting commit is told at once.
 ///
 /// Changes survive the expiry of the session. They fail with [`Error::WritesLost`] if another
 /// client has changed the file or taken its name, if they include a clone, or if the session held
@@ -441,12 +457,16 @@ impl ClusterFile {
         logged.map(|file| layers.enter_log(file.bytes)).is_some()
     }
 
-    /// Returns a counter that grows whenever the content changes other than through this file:
-    /// when a refresh, commit or read notices another client's commit, and when uncommitted changes
-    /// are dropped.
+    /// Returns [`ContentState::epoch`].
     #[must_use]
     pub fn content_epoch(&self) -> u64 {
-        self.layers().content_epoch()
+        self.content_state().epoch
+    }
+
+    /// Returns the epoch and the size of the content at one instant.
+    #[must_use]
+    pub fn content_state(&self) -> ContentState {
+        self.layers().content_state()
     }
 
     /// Returns the error with which the file has [failed](Self#failure), if any.
@@ -473,8 +493,9 @@ impl ClusterFile {
         self.state().notify_changed();
     }
 
-    /// Adopts attributes that another request has returned, unless they are outdated. Returns false
-    /// if they belong to newer content, which only [`ClusterFile::refresh`] can adopt.
+    /// Adopts committed attributes that another request has returned, unless they are outdated.
+    /// Returns false if they belong to newer content, which only [`ClusterFile::refresh`] can
+    /// adopt. The result of [`ClusterFile::attr`] is not committed, and must not be passed.
     pub fn update_attr(&self, attr: &Attr) -> bool {
         let mut layers = self.layers();
         layers.update_attr(attr);
@@ -520,28 +541,27 @@ impl ClusterFile {
     /// The deadline expired, or `NotFound` if the file was deleted while the client had no session.
     /// The file keeps its attributes and layout.
     pub async fn refresh(&self) -> Result<bool, Error> {
-        self.refresh_if(std::future::ready(true)).await
-    }
-
-    /// Like [`ClusterFile::refresh`]. If another client has replaced the beginning of the content,
-    /// as a rewrite does and an append does not, first awaits `adopts_rewrite`, and keeps the old
-    /// content if that yields false.
-    ///
-    /// # Errors
-    /// Same as [`ClusterFile::refresh`].
-    pub async fn refresh_if(
-        &self,
-        adopts_rewrite: impl Future<Output = bool> + Send,
-    ) -> Result<bool, Error> {
         let epoch = self.content_epoch();
         let was_created = self.is_created();
-        match read_plan::fetch_layout_if(self.state(), LayoutRequest::Revalidate, adopts_rewrite)
-            .await
-        {
+        match read_plan::fetch_layout(self.state(), LayoutRequest::Revalidate).await {
             Err(error) if error.code() == ErrorCode::NotFound && !was_created => {}
             result => drop(result?),
         }
         Ok(self.content_epoch() != epoch)
+    }
+
+    /// Reads the bytes that the file last had in `range`, before other clients made it shorter.
+    /// The result ends early where those bytes are not known.
+    ///
+    /// # Errors
+    /// Their chunks have been deleted, or cannot be read before the deadline.
+    pub async fn read_removed(&self, range: Range<u64>) -> Result<Vec<Bytes>, Error> {
+        read_plan::read_removed(self.state(), range).await
+    }
+
+    /// Releases the memory that [`ClusterFile::read_removed`] needs.
+    pub fn forget_removed(&self) {
+        self.layers().forget_removed();
     }
 
     /// Fetches the layout of `range` again, because a chunk in it no longer exists or its
@@ -575,8 +595,8 @@ impl ClusterFile {
 
     /// Like [`ClusterFile::write_at`], for data whose writer cannot be told of an error, such as
     /// the dirty pages of a memory mapping. The data is accepted even if there is no room for it.
-    /// If the quota is exhausted, the commit of the data fails. If the cluster is full, a
-    /// [`CommitMode::Periodic`] commit waits for room, and a commit in any other mode fails.
+    /// If the quota is exhausted, the commit of the data fails. If the cluster is full, the
+    /// data waits for room.
     ///
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
@@ -667,6 +687,32 @@ impl ClusterFile {
     /// Same as [`ClusterFile::write_at`].
     pub async fn replace_content(&self) -> Result<(), Error> {
         ContentWriter::edit(self, 0, Transaction::replace_content).await
+    }
+
+    /// Makes `change` with the next commit.
+    ///
+    /// # Errors
+    /// Same as [`ClusterFile::write_at`].
+    pub async fn change_layout(&self, change: LayoutChange) -> Result<(), Error> {
+        match change {
+            LayoutChange::Replace => self.replace_content().await,
+            LayoutChange::Truncate(size) => self.truncate(size).await,
+            LayoutChange::Extend(size) => self.extend(size).await,
+            LayoutChange::PunchHole { offset, length } => self.punch_hole(offset, length).await,
+        }
+    }
+
+    /// Commits the file, and then commits `changes` together. If the call fails or is dropped,
+    /// `changes` are not sent again, but a request that had reached the leader may be applied.
+    ///
+    /// # Errors
+    /// `TooLarge`, `ReadOnly` in a snapshot, a refusal of the leader, and those of
+    /// [`ClusterFile::commit`]. The failure of `changes` does not fail the file.
+    pub async fn commit_layout_changes(
+        &self,
+        changes: &[LayoutChange],
+    ) -> Result<CommitOutcome, Error> {
+        layout_change::commit(self, changes).await
     }
 
     /// Clones `length` bytes at `source_offset` of `source`, which may be this file, to `offset`.

@@ -92,7 +92,7 @@ pub mod inode {
             locks::{LockClient, LockGrant, LockOutcome, LockRequest},
         },
         data::read::ReadStats,
-        file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, FileReader, Seek},
+        file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, ContentState, FileReader, LayoutChange, Seek},
         state::{
             metadata_cache::{CacheStatus, MetadataCache},
             session::{GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},

@@ -1,7 +1,8 @@
 //! Prevents destructive steps on behalf of a request that has already been cancelled.
 
-use dfs_client::cancellation::is_cancelled;
+
 pub use dfs_client::cancellation::scope;
+use dfs_client::cancellation::{cancelled, is_cancelled};
 
 use super::error::Error;
 
@@ -14,4 +15,15 @@ pub fn check() -> Result<(), Error> {
         return Err(Error::Cancelled);
     }
     Ok(())
+}
+
+/// Runs `work`, but drops it as soon as the caller has received an error for this request.
+pub(crate) async fn abort_on_cancel<T>(
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        () = cancelled() => Err(Error::Cancelled),
+        outcome = work => outcome,
+    }
 }

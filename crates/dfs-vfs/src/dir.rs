@@ -24,7 +24,7 @@ use self::name_index::NameIndex;
 use crate::{
     context::MountContext,
     error::Error,
-    file::open_inode::OpenInodes,
+    file::inode_table::OpenInodes,
     handles::HandleTable,
     scan::FilePrefetcher,
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord, NAMES_BYTES},

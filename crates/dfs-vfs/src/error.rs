@@ -27,9 +27,6 @@ pub enum Error {
     /// EINTR: the caller was killed, or received a signal while waiting for a lock.
     #[error("interrupted by a signal")]
     Interrupted,
-    /// EINTR: the kernel must repeat a READ to learn that the file has become shorter.
-    #[error("the file has become shorter; the read must be repeated")]
-    ShortReadRejected,
     /// EIO: an administrator aborted the request.
     #[error("aborted by an administrator")]
     Aborted,
@@ -114,6 +111,9 @@ pub enum Error {
     /// EBUSY: an upgrade would lose the data of an unlinked file.
     #[error("an unlinked file is open for writing (inode {0}), and its data would be lost")]
     UnlinkedFileOpen(InodeId),
+    /// EBUSY: an upgrade would publish a part of a hidden file.
+    #[error("a hidden file is being written (inode {0}); try again when it is closed")]
+    HiddenFileOpen(InodeId),
 }
 
 impl Error {
@@ -123,7 +123,7 @@ impl Error {
             Self::Cluster(error) => error.errno(),
             Self::DeniedByScope(code) => code.errno(),
             Self::Cancelled => libc::ETIMEDOUT,
-            Self::Interrupted | Self::ShortReadRejected => libc::EINTR,
+            Self::Interrupted => libc::EINTR,
             Self::InvalidArgument(_) => libc::EINVAL,
             Self::AclTooLarge => libc::E2BIG,
             Self::Unsupported(_) => libc::EOPNOTSUPP,
@@ -139,7 +139,7 @@ impl Error {
             Self::LockConflict | Self::LockGracePeriod => libc::EAGAIN,
             Self::Stale(_) => libc::ESTALE,
             Self::Checkpoint(_) => libc::ENOMEM,
-            Self::UnlinkedFileOpen(_) => libc::EBUSY,
+            Self::UnlinkedFileOpen(_) | Self::HiddenFileOpen(_) => libc::EBUSY,
             Self::TimedOut(_)
             | Self::Aborted
             | Self::DirOffsetLost
@@ -153,6 +153,17 @@ impl Error {
     /// replica or a full disk does.
     pub fn is_unexpected(&self) -> bool {
         matches!(self.errno(), libc::EIO | libc::ENOSPC)
+    }
+
+    /// Whether the cluster has not done what was asked, but may do so later.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::TimedOut(_) | Self::Cluster(dfs_client::Error::Stalled { .. }) => true,
+            Self::Cluster(error) => {
+                error.code().is_retryable() || error.code() == ErrorCode::TimedOut
+            }
+            _ => false,
+        }
     }
 
     /// Whether the inode or name does not exist.

@@ -54,7 +54,8 @@ use crate::{
         file_state::FileState,
         locks::LockWait,
         open_files::{FileHandle, OpenFiles},
-        open_inode::OpenInodes,
+        inode_table::OpenInodes,
+        refresh,
     },
     kernel::{KernelCache, numbering::InodeNumbering},
     permissions::check_not_snapshot,
@@ -68,6 +69,9 @@ use crate::{
     xattr::XattrSetMode,
 };
 
+/// Pause before [`FileSystem::shutdown`] waits for the remaining commits again.
+const SHUTDOWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// One mount of a cluster.
 ///
 /// Methods are named after the system calls that they implement, and fail with an [`Error`] that
@@ -75,9 +79,8 @@ use crate::{
 /// caller must do what the kernel does for a FUSE file system: check permissions, and never change
 /// one name in two concurrent calls.
 ///
-/// The codes F1 to F8 refer to the rules in `docs/semantics.md`. A *private* file has been created
-/// or truncated by open(2), and other mounts do not see that until its first commit. A *shared*
-/// file has uncommitted changes that are also committed in the background (F3).
+/// The codes F1 to F8 refer to the rules in `docs/semantics.md`. A *hidden* file has been created
+/// or truncated by open(2), and other mounts do not see that until the file is complete (F3).
 ///
 /// A *commit* makes the changes of a file durable and visible to other mounts. With the mount
 /// option `write_behind`, changes first wait in the client's *write-behind log* after their system
@@ -196,10 +199,18 @@ impl FileSystem {
         }
     }
 
-    /// Commits the write-behind log and the shared files after an unmount, and stops the background
-    /// tasks.
+    /// Commits the write-behind log and all files but the hidden ones after an unmount, through an
+    /// outage of any length, and stops the background tasks.
     pub async fn shutdown(&self) -> Result<(), Error> {
-        let outcome = self.synchronizer.syncfs().await;
+        let outcome = loop {
+            match self.synchronizer.syncfs().await {
+                Err(error) if error.is_outage() => {
+                    tracing::warn!(%error, "unmounted, but still waiting to commit written data");
+                    tokio::time::sleep(SHUTDOWN_RETRY_DELAY).await;
+                }
+                outcome => break outcome,
+            }
+        };
         self.stop();
         outcome
     }
@@ -294,7 +305,7 @@ impl FileSystem {
             .filter_map(|(dir, name)| Some(DentryName::new(dir, &name?)))
             .collect();
         self.mount.kernel().expire_entries(names).await;
-        self.mount.kernel().recall_attrs(&dirs).await;
+        self.inodes.recall_attrs(&dirs).await;
     }
 
     // Attributes
@@ -327,11 +338,11 @@ impl FileSystem {
         self.attributes.getattr_for(ino, caller).await
     }
 
-    /// Like [`Self::getattr`], for a request that names the handle `handle`. That is usually caused
-    /// by a read at the end of the file. The request for fstat(2) names no handle.
+    /// Like [`Self::getattr`], for a request that names the handle `handle`. The kernel sends it
+    /// before a read if it has no valid attributes. The request for fstat(2) names no handle.
     pub async fn getattr_of_handle(&self, ino: InodeId, handle: u64) -> Result<AttrReply, Error> {
         match self.files.get(handle) {
-            Ok(open) => open.inode().getattr(Some(handle)).await,
+            Ok(open) => refresh::getattr_for_read(open.inode(), open.access()).await,
             Err(_) => self.attributes.getattr(ino).await,
         }
     }
@@ -386,9 +397,10 @@ impl FileSystem {
                 // since. The kernel may learn a larger size only after it has dropped its pages. It
                 // cannot do that now, because it writes back no pages during a truncation.
                 let attr = inode.file().await?.attr();
-                Ok(inode.attr_reply(Attr { size, ..attr }))
+                Ok(Attr { size, ..attr })
             };
-            inode.resize(caller, resize).await?
+            let attr = inode.kernel_file().truncate(size, resize).await?;
+            inode.attr_reply(attr)
         } else {
             // chown(2) with both ids -1 arrives as an empty change, and must clear the set-id bits.
             // But the kernel also sends an empty change before a write to a set-id file, so the
@@ -496,7 +508,7 @@ impl FileSystem {
         self.namespace.mknod(parent, name, node).await
     }
 
-    /// Adds a hard link. A private file is committed first.
+    /// Adds a hard link. The file's data is committed first.
     pub async fn link(
         &self,
         ino: InodeId,
@@ -516,8 +528,8 @@ impl FileSystem {
         self.namespace.rmdir(parent, name, caller).await
     }
 
-    /// Renames atomically. `from` and `to` are `(directory, name)`. A private file is committed
-    /// before it moves.
+    /// Renames atomically. `from` and `to` are `(directory, name)`. The data of a file is
+    /// committed before it moves.
     pub async fn rename(
         &self,
         from: (InodeId, &[u8]),
@@ -553,8 +565,8 @@ impl FileSystem {
     ///
     /// Only a sync of the mount's root clears the error of a lost log. Otherwise any program that
     /// syncs its own directory would consume the error, and the program whose changes were lost
-    /// would never see it. A sync of the root also waits until the data of failed files has been
-    /// saved in the trash.
+    /// would never see it. A sync of the root also waits until the data of closed files has been
+    /// committed, and that of failed files has been saved in the trash.
     pub async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
         self.synchronizer.fsyncdir(dir).await
     }
@@ -618,19 +630,15 @@ impl FileSystem {
         self.io.read(handle, offset, len).await
     }
 
-    /// Like [`Self::read`], for the kernel's page cache.
-    ///
-    /// # Errors
-    /// EINTR if the kernel might take the bytes beyond the end of the file for zeros. It then
-    /// repeats the request.
+    /// Like [`Self::read`], for the kernel's page cache. A request that has raced with a truncation
+    /// may get the removed bytes.
     pub async fn read_pages(
         &self,
         handle: u64,
         offset: u64,
         len: usize,
-        caller: Caller,
     ) -> Result<Vec<Bytes>, Error> {
-        self.io.read_pages(handle, offset, len, caller).await
+        self.io.read_pages(handle, offset, len).await
     }
 
     /// Finds the next data or hole at or after `offset`, in whole blocks.
@@ -701,7 +709,7 @@ impl FileSystem {
         self.synchronizer.fsync(handle).await
     }
 
-    /// Commits the write-behind log and all shared files, and reports the failure of any change
+    /// Commits the write-behind log and all files but the hidden ones, and reports the failure of any change
     /// whose system call has already returned.
     pub async fn syncfs(&self) -> Result<(), Error> {
         self.synchronizer.syncfs().await
@@ -715,7 +723,7 @@ impl FileSystem {
     }
 
     /// Closes a handle that no process received because its request was cancelled. If it created or
-    /// truncated the file, that is undone.
+    /// truncated a hidden file, that is undone.
     pub async fn release_orphan_handle(&self, handle: u64) {
         self.synchronizer.release_orphan_handle(handle).await;
     }
@@ -764,7 +772,7 @@ impl FileSystem {
     /// progress. If the cluster is unreachable, the files stay dirty.
     ///
     /// # Errors
-    /// EBUSY if a file without a name would be lost.
+    /// EBUSY if a file without a name would be lost, or a hidden file published.
     pub async fn commit_all(&self) -> Result<(), Error> {
         self.synchronizer.commit_all().await
     }
@@ -797,8 +805,7 @@ impl FileSystem {
                 CheckpointRecord::Inode {
                     ino,
                     is_dirty,
-                    size_max,
-                } => drop(inodes.insert(ino, (is_dirty, size_max, entry))),
+                } => drop(inodes.insert(ino, (is_dirty, entry))),
                 CheckpointRecord::Handle {
                     handle,
                     ino,
@@ -845,7 +852,7 @@ impl FileSystem {
         // The inode records are taken over or dropped last. Until the handles' records have their
         // sticky errors, the inode records are the only evidence of lost data, and must survive
         // another crash.
-        for (ino, (is_dirty, size_max, entry)) in inodes {
+        for (ino, (is_dirty, entry)) in inodes {
             let inode = self.inodes.get(ino);
             if is_dirty {
                 tracing::warn!(
@@ -854,7 +861,7 @@ impl FileSystem {
                 );
             }
             if let Some(inode) = inode {
-                inode.inherit_checkpoint(entry, size_max);
+                inode.inherit_checkpoint(entry);
             }
         }
     }
@@ -864,8 +871,8 @@ impl FileSystem {
     /// out by the end of that server's lease term, and changes by other mounts wait until then.
     pub fn invalidate_after_takeover(&self) {
         for inode in self.inodes.all() {
-            self.mount.kernel().invalidate_attr(inode.ino());
-            inode.invalidate_stale_pages();
+            inode.kernel_file().expire_attrs();
+            inode.kernel_file().catch_up_in_background();
         }
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! The mount controls those caches in two ways: each reply carries a timeout, and notifications
 //! invalidate what the kernel has cached. [`KernelState`] computes the timeouts and sends the
-//! notifications. `page_cache` tracks what the kernel has cached of each file, `numbering` maps
-//! inodes to the kernel's node ids, and `heuristics` guesses what the kernel does not report.
+//! notifications. `file_view` tracks what the kernel has cached of an open file, and `page_cache`
+//! of the other files. `numbering` maps inodes to the kernel's node ids, and `heuristics` guesses
+//! what the kernel does not report.
 //!
 //! # Leases and loans
 //!
@@ -34,13 +35,14 @@
 //! no such guard for dentries, or for an inode that the reply creates. The mount delays those
 //! invalidations until the kernel has had time to process the reply.
 
+pub(crate) mod file_view;
 pub(crate) mod heuristics;
 pub(crate) mod numbering;
 pub(crate) mod page_cache;
 
 use std::{
     sync::{Arc, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dfs_client::{Client, MetadataCache};
@@ -49,11 +51,11 @@ use dfs_types::{Attr, FileKind, InodeId};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use self::heuristics::size_correction::{INVALIDATION_PAUSE, SizeCorrections};
+use self::page_cache::PageCacheTracker;
 use crate::types::EntryReply;
 
 /// Maximum number of files whose attributes are invalidated in order to release the lease on their
-/// directory early. See [`KernelState::recall_covered`].
+/// directory early. See [`KernelState::covered_files`].
 const RELEASED_FILES_MAX: usize = 1024;
 
 /// Invalidation interface of the kernel's caches.
@@ -94,10 +96,7 @@ pub(crate) struct KernelState {
     /// recall first changes the metadata cache and then looks for loans. So either the reply sees
     /// the changed cache and lends nothing, or the recall finds the loan.
     loans: Mutex<KernelLoans>,
-    /// Consulted before every invalidation of an inode. A size correction reduces the kernel's
-    /// cached size of a file with a short READ reply, and the kernel would ignore that size if the
-    /// inode were invalidated during the request.
-    size_corrections: Arc<SizeCorrections>,
+    pages: PageCacheTracker,
 }
 
 impl KernelState {
@@ -107,7 +106,7 @@ impl KernelState {
             timeout_max,
             kernel: OnceLock::new(),
             loans: Mutex::default(),
-            size_corrections: Arc::default(),
+            pages: PageCacheTracker::new(),
         }
     }
 
@@ -126,8 +125,8 @@ impl KernelState {
         kernel.is_some_and(|kernel| kernel.has_submounts())
     }
 
-    pub(crate) fn size_corrections(&self) -> &SizeCorrections {
-        &self.size_corrections
+    pub(crate) fn pages(&self) -> &PageCacheTracker {
+        &self.pages
     }
 
     // Timeouts
@@ -334,28 +333,22 @@ impl KernelState {
         }
     }
 
-    /// Returns when the kernel has invalidated the attributes of `inodes`.
-    pub(crate) async fn recall_attrs(&self, inodes: &[InodeId]) {
-        for ino in inodes {
-            let settled_at = self.loans.lock().inode_settled_at(*ino);
-            sleep_until(settled_at).await;
-            self.invalidate_attr_and_wait(*ino).await;
-        }
+    /// Returns when the kernel has certainly created `ino` from an earlier reply. An invalidation
+    /// before that would have no effect.
+    pub(crate) async fn wait_for_inode(&self, ino: InodeId) {
+        let settled_at = self.loans.lock().inode_settled_at(ino);
+        sleep_until(settled_at).await;
     }
 
-    /// Invalidates the file attributes that the kernel has cached under the lease on `dir`, which
-    /// has ended. Returns whether the lease can now be released.
+    /// Returns the files whose attributes the kernel has cached under the lease on `dir`, which has
+    /// ended. The lease can be released once they are invalidated.
     ///
-    /// Does nothing and returns false if the kernel may have a dentry in `dir`, whose invalidation
-    /// would need the directory lock, or the attributes of more than [`RELEASED_FILES_MAX`] files.
-    /// Those loans then run out with the term.
-    pub(crate) async fn recall_covered(&self, dir: InodeId) -> bool {
+    /// Returns `None` if the kernel may have a dentry in `dir`, whose invalidation would need the
+    /// directory lock, or the attributes of more than [`RELEASED_FILES_MAX`] files. Those loans
+    /// then run out with the term.
+    pub(crate) fn covered_files(&self, dir: InodeId) -> Option<Vec<InodeId>> {
         let now = MetadataCache::now();
-        let covered = self.loans.lock().covered_by(dir, RELEASED_FILES_MAX, now);
-        if let Some(inodes) = &covered {
-            self.recall_attrs(inodes).await;
-        }
-        covered.is_some()
+        self.loans.lock().covered_by(dir, RELEASED_FILES_MAX, now)
     }
 
     /// Returns when all dentries that were lent so far have expired.
@@ -364,52 +357,29 @@ impl KernelState {
         sleep_until(last_end).await;
     }
 
-    /// Invalidates the attributes of an inode, including those in replies to earlier requests.
+    /// Invalidates the attributes of an inode, including those in replies to earlier requests. If
+    /// the inode may be an open file, use `OpenInodes::expire_attrs`, which tells its `FileView`.
     pub(crate) fn invalidate_attr(&self, ino: InodeId) {
-        // If a size correction blocks the invalidation, nothing is lost: every correction ends by
-        // invalidating the attributes.
-        self.try_invalidate_attr(ino);
-    }
-
-    /// Like [`Self::invalidate_attr`], but guarantees that the attributes have been invalidated on
-    /// return. Waits if a size correction is in progress.
-    pub(crate) async fn invalidate_attr_and_wait(&self, ino: InodeId) {
-        while !self.try_invalidate_attr(ino) {
-            sleep(INVALIDATION_PAUSE).await;
-        }
-    }
-
-    /// Like [`Self::invalidate_attr`]. Returns false if a size correction is in progress, which
-    /// will invalidate the attributes when it ends.
-    pub(crate) fn try_invalidate_attr(&self, ino: InodeId) -> bool {
-        let Some(kernel) = self.kernel.get() else {
-            return true;
-        };
-        let is_permitted = self
-            .size_corrections
-            .permit_invalidation(ino, Instant::now());
-        if is_permitted {
+        if let Some(kernel) = self.kernel.get() {
             kernel.invalidate_attr(ino);
         }
-        is_permitted
     }
 
     /// Invalidates the attributes of a file and its cached data from `offset` on. Waits for reads
     /// and write-back of those pages.
     pub(crate) async fn invalidate_data(&self, ino: InodeId, offset: u64) {
-        self.notify_blocking(ino, move |kernel| kernel.invalidate_data(ino, offset))
+        self.notify_blocking(move |kernel| kernel.invalidate_data(ino, offset))
             .await;
     }
 
     /// Extends the cached size of a file, which is at least `old_size` bytes, to `size` bytes.
     pub(crate) async fn extend_size(&self, ino: InodeId, old_size: u64, size: u64) {
-        self.notify_blocking(ino, move |kernel| {
+        self.notify_blocking(move |kernel| {
             kernel.extend_size(ino, size);
             // A local write beyond the old size may have preceded the notification. The kernel then
             // took the rest of the old last page for a hole and filled it with zeros, although
             // another mount has written those bytes. The notification has also left an empty page
-            // in the cache, which the kernel would read without read-ahead. Both pages must be
-            // dropped.
+            // in the cache. Both pages must be dropped.
             kernel.invalidate_data(ino, old_size.min(size - 1));
         })
         .await;
@@ -417,22 +387,12 @@ impl KernelState {
 
     async fn notify_blocking(
         &self,
-        ino: InodeId,
         notify: impl FnOnce(&dyn KernelCache) + Send + 'static,
     ) {
         let Some(kernel) = self.kernel.get().cloned() else {
             return;
         };
-        let size_corrections = Arc::clone(&self.size_corrections);
-        let task = dfs_rpc::platform::spawn_blocking(move || {
-            // The check runs on the blocking thread, so that the notification follows it
-            // immediately. If the task waited for a thread after the check, a size correction could
-            // begin in between.
-            while !size_corrections.permit_invalidation(ino, Instant::now()) {
-                std::thread::sleep(INVALIDATION_PAUSE);
-            }
-            notify(&*kernel);
-        });
+        let task = dfs_rpc::platform::spawn_blocking(move || notify(&*kernel));
         if let Err(error) = task.await {
             tracing::error!(%error, "cannot invalidate the kernel's page cache");
         }

@@ -12,7 +12,7 @@ use dfs_client::LeaseHolder;
 use dfs_lease::{LEASE_TERM, Recall};
 use tokio::time::timeout;
 
-use crate::{context::MountContext, file::open_inode::OpenInodes};
+use crate::{context::MountContext, file::{inode_table::OpenInodes, refresh}};
 
 /// Applies recalls forever.
 pub(crate) async fn serve(
@@ -60,18 +60,19 @@ async fn apply(
     changed_inodes.sort_unstable();
     changed_inodes.dedup();
     for inode in changed_inodes.iter().filter_map(|ino| inodes.get(*ino)) {
-        inode.mark_outdated();
+        refresh::mark_outdated(&inode);
     }
     let kernel = mount.kernel();
     tokio::join!(
-        kernel.recall_attrs(&changed_inodes),
+        inodes.recall_attrs(&changed_inodes),
         kernel.recall_entries(changed_names, |ino| inodes.get(ino).is_none()),
     );
     if has_unlisted_change {
         kernel.outlast_loans().await;
     }
     for dir in revoked_dirs {
-        if kernel.recall_covered(dir).await {
+        if let Some(covered) = kernel.covered_files(dir) {
+            inodes.recall_attrs(&covered).await;
             holder.release(dir);
         }
     }

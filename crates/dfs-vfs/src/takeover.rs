@@ -4,7 +4,7 @@
 //! or for an upgrade, a new server takes over the mount, and the kernel keeps using the handle
 //! numbers of the previous server. So every handle is checkpointed with its inode, access mode,
 //! sticky error (a failure that later calls must report) and lock owners, and every open inode with
-//! its size and whether it is dirty. The next server restores the handles, and treats the loss of
+//! whether it is dirty. The next server restores the handles, and treats the loss of
 //! dirty data like a failed commit (rule F6 in `docs/semantics.md`).
 //!
 //! The name indexes of open directories, which map listing offsets to names, are too expensive to
@@ -58,8 +58,6 @@ pub(crate) enum CheckpointRecord {
     Inode {
         ino: InodeId,
         is_dirty: bool,
-        /// Upper bound of the kernel's size, bytes. Not kept current while the inode is dirty.
-        size_max: u64,
     },
     /// The handle through which an owner last locked a file.
     Lock { handle: u64, owner: LockOwnerKey },
@@ -144,8 +142,7 @@ impl CheckpointRecord {
             Self::Inode {
                 ino,
                 is_dirty,
-                size_max,
-            } => pack(INODE_KIND, &[ino.0, is_dirty.into(), size_max]),
+            } => pack(INODE_KIND, &[ino.0, is_dirty.into()]),
             Self::Lock {
                 handle,
                 owner: (ino, class, owner),
@@ -202,10 +199,9 @@ impl CheckpointRecord {
                     .find(|candidate| *candidate as u64 == access)?,
                 unreported: unreported.try_into().ok()?,
             },
-            (INODE_KIND, [ino, is_dirty, size_max, ..]) => Self::Inode {
+            (INODE_KIND, [ino, is_dirty, ..]) => Self::Inode {
                 ino: InodeId(ino),
                 is_dirty: is_dirty != 0,
-                size_max,
             },
             (LOCK_KIND, [handle, ino, is_record, owner, _]) => {
                 let class = if is_record == 0 {
@@ -352,12 +348,10 @@ mod tests {
             CheckpointRecord::Inode {
                 ino,
                 is_dirty: true,
-                size_max: u64::MAX,
             },
             CheckpointRecord::Inode {
                 ino,
                 is_dirty: false,
-                size_max: 9,
             },
             CheckpointRecord::Lock {
                 handle: 6,

@@ -24,8 +24,8 @@ pub struct MountOptions {
     /// metadata followers gets no cache leases from the leader, and itself caches for this time.
     /// Zero disables all caching of metadata.
     pub attr_timeout: Duration,
-    /// Interval between background commits of dirty files that other mounts can already see; zero
-    /// disables them.
+    /// Maximum time until written data is committed in the background, unless its file is hidden.
+    /// Zero disables those commits.
     pub commit_interval: Duration,
     /// When other mounts see a new or rewritten file.
     pub visibility: Visibility,
@@ -41,7 +41,7 @@ impl Default for MountOptions {
             write_once: false,
             attr_timeout: Duration::from_secs(1),
             commit_interval: Duration::from_secs(5),
-            visibility: Visibility::Commit,
+            visibility: Visibility::Live,
             write_behind: false,
         }
     }
@@ -50,7 +50,7 @@ impl Default for MountOptions {
 /// When other mounts see a file that open(2) has created or truncated (F3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Visibility {
-    /// After its first close, fsync or unlock.
+    /// When it is complete. Until then the file is *hidden*.
     Commit,
     /// Before open(2) returns. Its data follows with each background commit.
     Live,
@@ -138,6 +138,11 @@ pub enum WriteOffset {
     /// At the end of the file (`O_APPEND`).
     End {
         /// The offset at which the kernel has put the data in its page cache.
+        expected: u64,
+    },
+    /// Like `End`, with `O_DIRECT`.
+    DirectEnd {
+        /// The size that the kernel has for the file.
         expected: u64,
     },
     /// At this offset, as write-back of a shared mapping. The kernel picks any writable handle.

@@ -70,17 +70,13 @@ impl RunningMount {
         tokio::select! {
             outcome = &mut self.ended => {
                 outcome.unwrap_or(Ok(())).context("the FUSE session failed")?;
-                Ok(match args.outage_policy() {
-                    OutagePolicy::Soft => Some(deadline * TRANSFER_TIME_FACTOR),
-                    OutagePolicy::Hard => None,
-                })
+                Ok(None)
             }
             signal = stop.recv() => {
                 tracing::info!(signal, "unmounting");
                 detach(mountpoint, Some(self.device), ServerState::Running).await?;
                 let _ = timeout(KERNEL_RELEASE_TIMEOUT, &mut self.ended).await;
-                // Allow less time than above, because the sender of a signal, such as systemd, does
-                // not wait long.
+                // The sender of a signal, such as systemd, does not wait long.
                 Ok(Some(deadline))
             }
         }

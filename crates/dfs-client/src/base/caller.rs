@@ -14,9 +14,18 @@ tokio::task_local! {
 pub struct CallingThread(u32);
 
 impl CallingThread {
+    /// Any thread outside the namespace.
+    pub const UNKNOWN: Self = Self(0);
+
+    /// Returns whether the thread can be told apart from all others.
+    #[must_use]
+    pub fn is_known(self) -> bool {
+        self != Self::UNKNOWN
+    }
+
     /// Wraps a thread id, as gettid(2) returns it.
     #[must_use]
-    pub fn new(id: u32) -> Self {
+    pub const fn new(id: u32) -> Self {
         Self(id)
     }
 

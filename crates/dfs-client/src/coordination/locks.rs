@@ -322,6 +322,13 @@ impl LockClient {
             .any(|lock| lock.kind == LockMode::Exclusive)
     }
 
+    /// Returns whether this client holds any lock on `ino`. Does not block.
+    #[must_use]
+    pub fn holds_lock(&self, ino: InodeId) -> bool {
+        let held = self.sessions().locks().held();
+        held.iter().any(|(file, _)| file == ino)
+    }
+
     /// Returns whether a lock on `ino` was lost after `cursor` and has not been released since, and
     /// moves `cursor` past all losses. Does not block.
     pub fn take_loss(&self, ino: InodeId, cursor: &mut LockLossCursor) -> bool {

@@ -58,9 +58,8 @@ pub(crate) async fn commit_files(
             distinct.push(file.clone());
             distinct.len() - 1
         });
-        if mode != CommitMode::Periodic {
+        if !mode.waits_for_append() {
             file.complete_append();
-            file.state().lock().stop_awaiting_grant();
         }
     }
     let commit = async {
@@ -68,9 +67,9 @@ pub(crate) async fn commit_files(
         run_to_completion(context.meta().tasks(), batch.commit(mode)).await
     };
     let results = match mode {
-        CommitMode::Foreground => {
+        CommitMode::Foreground | CommitMode::BetweenAppends => {
             let is_advancing = || files.iter().any(ClusterFile::is_commit_advancing);
-            let depends_on = |ino| files.iter().any(|file| file.state().ino() == ino);
+            let depends_on = |ino, _| files.iter().any(|file| file.state().ino() == ino);
             context
                 .writer()
                 .within_deadline(commit, is_advancing, depends_on)
@@ -214,6 +213,12 @@ impl CommitBatch {
     ) -> Result<CommitOutcome, Error> {
         let state = self.files[prepared.index].state();
         let mut commit = prepared.commit.clone();
+        while let Err(error) = &response
+            && prepared.uploads.wait_for_room(error).await
+        {
+            let batch = std::slice::from_ref(prepared);
+            response = self.send(batch, progress).await.remove(0);
+        }
         if let Err(error) = &response
             && matches!(
                 error.code(),

@@ -50,6 +50,16 @@ pub struct CommitOutcome {
     pub intervened: bool,
 }
 
+/// What a cache of a file's content must know in order to stay valid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ContentState {
+    /// Grows whenever the content changes other than through this file: when a refresh, commit or
+    /// read notices another client's commit, and when uncommitted changes are dropped.
+    pub epoch: u64,
+    /// The size in bytes, including uncommitted changes.
+    pub size: u64,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommitPhase {
     Uploading,
@@ -96,6 +106,8 @@ pub(crate) struct LoggableFile {
 pub(super) struct FileLayers<F> {
     attr: Attr,
     layout: LayoutCache,
+    /// The extents that other clients have cut off the end of the file.
+    removed: LayoutCache,
     /// `None` once the inode exists in the cluster.
     pending_inode: Option<PendingInode>,
     committing: Option<(Transaction<F>, CommitPhase)>,
@@ -126,6 +138,7 @@ impl<F: Clone> FileLayers<F> {
     ) -> Self {
         Self {
             attr,
+            removed: layout.new_empty(),
             layout,
             pending_inode,
             committing: None,
@@ -190,8 +203,19 @@ impl<F: Clone> FileLayers<F> {
         self.attr.data_version
     }
 
-    pub(super) fn content_epoch(&self) -> u64 {
-        self.content_epoch
+    pub(super) fn content_state(&self) -> ContentState {
+        ContentState {
+            epoch: self.content_epoch,
+            size: self.size(),
+        }
+    }
+
+    pub(super) fn removed(&self) -> &LayoutCache {
+        &self.removed
+    }
+
+    pub(super) fn forget_removed(&mut self) {
+        self.removed.clear();
     }
 
     pub(super) fn pending_inode(&mut self) -> Option<&mut PendingInode> {
@@ -343,20 +367,6 @@ impl<F: Clone> FileLayers<F> {
             .any(|transaction| transaction.changes.append_start(0).is_some())
     }
 
-    /// Returns whether the newly fetched `layout` shows that another client has rewritten this
-    /// clean file: the first byte is now in another chunk, or the file has no data.
-    pub(super) fn is_rewritten_by(&self, layout: &Layout) -> bool {
-        if self.is_dirty() || self.attr.size == 0 || layout.start > 0 {
-            return false;
-        }
-        let (Location::Stored(known, _), _) = self.locate(0) else {
-            return false;
-        };
-        let first = layout.extents.first();
-        let chunk = first.and_then(|extent| layout.chunks.get(extent.data.chunk as usize));
-        chunk.is_none_or(|chunk| chunk.id != known.id)
-    }
-
     pub(super) fn has_capacity_for(&self, length: usize) -> bool {
         let dirty = self.dirty.as_ref();
         dirty.is_some_and(|dirty| dirty.changes.has_capacity_for(length))
@@ -376,14 +386,6 @@ impl<F: Clone> FileLayers<F> {
     pub(super) fn lacks_grant(&self) -> bool {
         self.transactions()
             .any(|transaction| transaction.uploads().lacks_grant())
-    }
-
-    /// Makes uploads that are waiting for a grant fail, and the file with them, at the leader's
-    /// next refusal.
-    pub(super) fn stop_awaiting_grant(&self) {
-        for transaction in self.transactions() {
-            transaction.uploads().stop_awaiting_grant();
-        }
     }
 
     /// Returns whether no upload and no commit is in flight, apart from those that wait for a
@@ -569,7 +571,8 @@ impl<F: Clone> FileLayers<F> {
     }
 
     /// Adopts newer attributes of the committed data version, and ignores any others. A change of
-    /// the subvolume's policy does not increment the generation.
+    /// the subvolume's policy does not increment the generation. A file that is not created yet has
+    /// no committed attributes.
     pub(super) fn update_attr(&mut self, attr: &Attr) {
         if self.is_logged() && attr.data_version == 0 {
             // `attr` was computed locally for a later change in the log, such as a link or a
@@ -577,9 +580,11 @@ impl<F: Clone> FileLayers<F> {
             // uncommitted layers, so adopting them would apply those layers twice.
             self.attr.nlink = attr.nlink;
             self.attr.ctime = self.attr.ctime.max(attr.ctime);
-        } else if attr.data_version == self.attr.data_version
+        } else if self.pending_inode.is_none()
+            && attr.data_version == self.attr.data_version
             && attr.generation >= self.attr.generation
         {
+            debug_assert_eq!(attr.size, self.attr.size, "one version has one size");
             self.attr = attr.clone();
         }
     }
@@ -617,6 +622,10 @@ impl<F: Clone> FileLayers<F> {
     }
 
     fn adopt_foreign_version(&mut self, attr: Attr) {
+        if attr.size < self.attr.size {
+            self.removed
+                .copy_from(&self.layout, attr.size..self.attr.size);
+        }
         self.attr = attr;
         self.is_overtaken = true;
         self.layout.clear();
@@ -840,7 +849,7 @@ impl<F: Clone> FileLayers<F> {
             self.check()?;
             return Err(Error::ChangesDiscarded { ino: commit.ino });
         };
-        let Committed { attr, parent } = match result {
+        let committed = match result {
             Ok(committed) => committed,
             Err(error) => {
                 if !error.is_ambiguous() && !commit.chunks.is_empty() {
@@ -863,6 +872,30 @@ impl<F: Clone> FileLayers<F> {
             }
         };
         transaction.committed();
+        Ok(self.apply_commit(commit, committed))
+    }
+
+    /// Records the result of a commit that did not come from the uncommitted layers.
+    pub(super) fn finish_layout_change(
+        &mut self,
+        commit: FileCommit,
+        committed: Committed,
+    ) -> CommitOutcome {
+        // A refresh may have overtaken the response.
+        if committed.attr.data_version <= self.attr.data_version {
+            self.update_attr(&committed.attr);
+            return CommitOutcome {
+                attr: committed.attr,
+                parent: None,
+                intervened: true,
+            };
+        }
+        self.apply_commit(commit, committed)
+    }
+
+    /// Moves the committed layer to the result of `commit`.
+    fn apply_commit(&mut self, commit: FileCommit, committed: Committed) -> CommitOutcome {
+        let Committed { attr, parent } = committed;
         self.committed_at = Some(Instant::now());
         let changes_content = commit.create.is_some() || commit.replace || !commit.edits.is_empty();
         let intervened = attr.data_version != self.attr.data_version + u64::from(changes_content);
@@ -877,10 +910,10 @@ impl<F: Clone> FileLayers<F> {
         } else {
             self.update_attr(&attr);
         }
-        Ok(CommitOutcome {
+        CommitOutcome {
             attr,
             parent,
             intervened,
-        })
+        }
     }
 }

@@ -42,6 +42,11 @@ impl LayoutCache {
         }
     }
 
+    /// Returns an empty cache that counts towards the same limit.
+    pub(super) fn new_empty(&self) -> Self {
+        Self::new(Arc::clone(&self.client_ranges))
+    }
+
     /// Returns where the byte at `at` is, and how many bytes from `at` on are in the same place.
     pub(super) fn locate(&self, at: u64) -> (Location<'_>, u64) {
         match self.ranges.get(at) {
@@ -55,6 +60,31 @@ impl LayoutCache {
 
     pub(super) fn clear(&mut self) {
         self.ranges = RangeMap::default();
+        self.update_count();
+    }
+
+    /// Replaces what is known about `range` with what `source` knows about it.
+    pub(super) fn copy_from(&mut self, source: &Self, range: Range<u64>) {
+        if self.is_full() {
+            self.clear();
+        }
+        self.ranges.remove(range.clone());
+        let mut at = range.start;
+        while at < range.end {
+            at += match source.ranges.get(at) {
+                Lookup::Mapped(known) => {
+                    let length = known.length.min(range.end - at);
+                    let mapping = Mapping {
+                        source: known.source.clone(),
+                        offset: known.offset,
+                        length,
+                    };
+                    self.ranges.insert(at, mapping);
+                    length
+                }
+                Lookup::Gap(length) => length.min(range.end - at),
+            };
+        }
         self.update_count();
     }
 

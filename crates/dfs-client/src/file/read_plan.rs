@@ -124,15 +124,6 @@ pub(super) async fn fetch_layout(
     state: &OpenFileState,
     request: LayoutRequest,
 ) -> Result<u64, Error> {
-    fetch_layout_if(state, request, std::future::ready(true)).await
-}
-
-/// See [`ClusterFile::refresh_if`](super::ClusterFile::refresh_if).
-pub(super) async fn fetch_layout_if(
-    state: &OpenFileState,
-    request: LayoutRequest,
-    adopts_rewrite: impl Future<Output = bool>,
-) -> Result<u64, Error> {
     let requested_at = state.lock().data_version();
     let (offset, needed, unless_version) = match request {
         LayoutRequest::Revalidate => (0, 0..0, Some(requested_at)),
@@ -144,13 +135,6 @@ pub(super) async fn fetch_layout_if(
         .layout_page(state.ino(), offset, PAGE_EXTENTS, unless_version)
         .await?;
     let end = page.layout.as_ref().map_or(u64::MAX, |layout| layout.end);
-    let is_rewrite = page
-        .layout
-        .as_ref()
-        .is_some_and(|layout| state.lock().is_rewritten_by(layout));
-    if is_rewrite && !adopts_rewrite.await {
-        return Ok(end);
-    }
     let install = async {
         loop {
             let changed = state.changed();
@@ -187,6 +171,32 @@ async fn reload_committed(state: &OpenFileState, range: Range<u64>) -> Result<()
         offset = fetch_layout(state, LayoutRequest::Page { offset, needed }).await?;
     }
     Ok(())
+}
+
+/// See [`ClusterFile::read_removed`].
+pub(super) async fn read_removed(
+    state: &OpenFileState,
+    range: Range<u64>,
+) -> Result<Vec<Bytes>, Error> {
+    let mut pieces = Vec::new();
+    let mut at = range.start;
+    while at < range.end {
+        let (stored, length) = match state.lock().removed().locate(at) {
+            (Location::Stored(chunk, start), length) => (Some((chunk.clone(), start)), length),
+            (Location::Hole, length) => (None, length),
+            _ => break,
+        };
+        let length = length.min(range.end - at) as usize;
+        match stored {
+            Some((chunk, start)) => {
+                let reader = state.context().reader();
+                pieces.extend(reader.read(&chunk, start as usize, length).await?);
+            }
+            None => pieces.push(vec![0; length].into()),
+        }
+        at += length as u64;
+    }
+    Ok(pieces)
 }
 
 /// See [`ClusterFile::seek`].

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dfs_types::{ChunkRef, InodeId, layout::FILE_SIZE_MAX};
+use dfs_types::{ChunkRef, ErrorCode, InodeId, layout::FILE_SIZE_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, futures::Notified};
 
@@ -113,7 +113,10 @@ impl OpenFileState {
     ) -> Result<T, Error> {
         let writer = self.context().writer();
         let is_advancing = || self.is_commit_advancing();
-        let waited = writer.within_deadline(work, is_advancing, |ino| ino == self.ino());
+        // A full cluster ends only the wait for a commit. A write-back of mapped pages that failed
+        // here would lose those pages.
+        let depends_on = |ino, code| ino == self.ino() && code == ErrorCode::ClusterTooSmall;
+        let waited = writer.within_deadline(work, is_advancing, depends_on);
         waited.await.map_err(|error| self.stalled(verb, &error))?
     }
 

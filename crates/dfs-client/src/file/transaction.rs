@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use dfs_proto::{space::SpacePool, v1::SpaceKind};
 use dfs_types::{
-    Attr, ChunkRef, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId,
+    Attr, ChunkRef, ErrorCode, InodeId, SetAttr, SetTime, SubvolumeId, Timestamp, UploadId,
     commit::{FileCommit, NewInode},
     id::Pin,
 };
@@ -264,7 +264,7 @@ pub(super) enum Cleanup {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpacePolicy {
     /// The space has been set aside. An upload can still find no space, for example after a node
-    /// has failed or the session has expired, and it then fails.
+    /// has failed or the session has expired. See [`UploadGroup::wait_for_room`].
     Granted,
     /// Like `Granted`, but an upload that finds no space waits and retries. The application may
     /// already have closed the file, and could not be told of an error.
@@ -272,8 +272,6 @@ pub(super) enum SpacePolicy {
     /// No space has been set aside. Each upload waits for a grant of its own, because it would
     /// otherwise take the space that other clients have been granted.
     AwaitGrant,
-    /// Like `AwaitGrant`, but an upload fails if its grant is refused, because a caller is waiting.
-    RequestGrant,
 }
 
 /// The chunks of one transaction, which share an upload id. They stay pinned as long as an upload
@@ -356,20 +354,25 @@ impl UploadGroup {
         }
     }
 
-    /// Makes uploads that wait for a grant fail at the next refusal.
-    pub(super) fn stop_awaiting_grant(&self) {
-        let mut current = self.space_policy.lock();
-        if *current == SpacePolicy::AwaitGrant {
-            *current = SpacePolicy::RequestGrant;
-        }
-    }
-
     /// Returns whether some of the data was accepted without a grant.
     pub(super) fn lacks_grant(&self) -> bool {
-        matches!(
-            *self.space_policy.lock(),
-            SpacePolicy::AwaitGrant | SpacePolicy::RequestGrant
-        )
+        *self.space_policy.lock() == SpacePolicy::AwaitGrant
+    }
+
+    /// If `error` says that the cluster is full, and the client keeps accepted data, tells the
+    /// callers that wait for the commit, pauses, and returns true. The request must then be
+    /// repeated.
+    pub(super) async fn wait_for_room(&self, error: &Error) -> bool {
+        if error.code() != ErrorCode::NoSpace
+            || error.is_ambiguous()
+            || !self.context.is_salvage_enabled()
+        {
+            return false;
+        }
+        let writer = self.context.writer();
+        writer.announce_refusal(self.upload_id.ino(), error);
+        let pause = self.context.meta().wait_for_space(error);
+        self.cancel.run_until_cancelled(pause).await == Some(true)
     }
 
     fn delete_in_background(self: &Arc<Self>, chunks: Vec<ChunkRef>, neighbor: InodeId) {
@@ -442,6 +445,9 @@ impl UploadGroup {
                     Ok(stored) => return Ok(stored),
                     Err(error) => error,
                 };
+                if self.wait_for_room(&error).await {
+                    continue;
+                }
                 let policy = *self.space_policy.lock();
                 // Uploads retry forever, so `Stalled` can only mean that the request for a grant
                 // has timed out.

@@ -37,8 +37,8 @@ impl WriteLock {
         self.lock.try_lock().ok()
     }
 
-    /// Takes the lock for a commit. A periodic commit first waits for a moment at which no append
-    /// is incomplete, but not forever, because a busy writer may never leave one.
+    /// Takes the lock for a commit. Depending on `mode`, first waits for a moment at which no
+    /// append is incomplete, but not forever, because a busy writer may never leave one.
     pub(super) async fn lock_between_records(
         &self,
         state: &OpenFileState,
@@ -51,7 +51,7 @@ impl WriteLock {
             let appended_at = *self.incomplete_append.lock();
             let wait_until = appended_at
                 .map(|at| give_up_at.min(at + APPEND_CONTINUATION_TIMEOUT))
-                .filter(|until| mode == CommitMode::Periodic && *until > Instant::now());
+                .filter(|until| mode.waits_for_append() && *until > Instant::now());
             let Some(wait_until) = wait_until else {
                 return guard;
             };

@@ -3,7 +3,15 @@
 //! When a file loses uncommitted data, each of its handles gets a *sticky error*, which later
 //! system calls on that handle report (rule F6 in `docs/semantics.md`).
 
-use crate::{error::Error, types::OpenMode};
+use std::collections::BTreeMap;
+
+use dfs_types::InodeId;
+
+use crate::{
+    error::Error,
+    takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
+    types::OpenMode,
+};
 
 /// The access mode of a handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,10 +92,6 @@ impl Descriptor {
         self.access != Access::Read
     }
 
-    pub(crate) fn unreported(&self) -> u8 {
-        self.unreported
-    }
-
     /// Whether the handle fails until it is released.
     pub(crate) fn is_broken(&self) -> bool {
         self.is_fenced() || (self.access == Access::Write && self.unreported != 0)
@@ -125,5 +129,117 @@ impl Descriptor {
             self.unreported &= !(call as u8);
         }
         self.error.clone()
+    }
+}
+
+/// The handles of one inode. Every change of a handle is checkpointed for a takeover.
+pub(super) struct Descriptors {
+    ino: InodeId,
+    handles: BTreeMap<u64, (Descriptor, CheckpointEntry)>,
+}
+
+fn record(ino: InodeId, handle: u64, descriptor: &Descriptor) -> CheckpointRecord {
+    CheckpointRecord::Handle {
+        handle,
+        ino,
+        access: descriptor.access,
+        unreported: descriptor.unreported,
+    }
+}
+
+impl Descriptors {
+    pub(super) fn new(ino: InodeId) -> Self {
+        Self {
+            ino,
+            handles: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a handle, or fails with ENOMEM if it cannot be checkpointed.
+    pub(super) fn add(
+        &mut self,
+        log: &CheckpointLog,
+        handle: u64,
+        access: Access,
+    ) -> Result<(), Error> {
+        let descriptor = Descriptor::new(access);
+        let entry = log.add(record(self.ino, handle, &descriptor))?;
+        self.handles.insert(handle, (descriptor, entry));
+        Ok(())
+    }
+
+    /// Adds a handle that already has a checkpoint entry.
+    pub(super) fn inherit(&mut self, handle: u64, descriptor: Descriptor, entry: CheckpointEntry) {
+        entry.set(record(self.ino, handle, &descriptor));
+        self.handles.insert(handle, (descriptor, entry));
+    }
+
+    pub(super) fn remove(&mut self, handle: u64) -> Option<Descriptor> {
+        Some(self.handles.remove(&handle)?.0)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.handles.len()
+    }
+
+    pub(super) fn any(&self, matches: impl Fn(u64, &Descriptor) -> bool) -> bool {
+        let mut handles = self.handles.iter();
+        handles.any(|(handle, (descriptor, _))| matches(*handle, descriptor))
+    }
+
+    pub(super) fn has_writer(&self) -> bool {
+        self.any(|_, descriptor| descriptor.is_writer())
+    }
+
+    /// Whether `handle` fails until it is released.
+    pub(super) fn is_broken(&self, handle: u64) -> bool {
+        let found = self.handles.get(&handle);
+        found.is_some_and(|(descriptor, _)| descriptor.is_broken())
+    }
+
+    /// Fails if a writer has lost data, and has yet to report that to close(2).
+    pub(super) fn check_writers(&self) -> Result<(), Error> {
+        let mut descriptors = self.handles.values().map(|(descriptor, _)| descriptor);
+        let failed = descriptors.find(|descriptor| {
+            descriptor.is_writer() && descriptor.unreported & Syscall::Close as u8 != 0
+        });
+        let error = failed.and_then(|descriptor| descriptor.error.clone());
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Returns the sticky error that `call` must report through `handle`.
+    pub(super) fn report(&mut self, handle: u64, call: Syscall) -> Result<(), Error> {
+        if let Some((descriptor, entry)) = self.handles.get_mut(&handle)
+            && let Some(error) = descriptor.report(call)
+        {
+            entry.set(record(self.ino, handle, descriptor));
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Gives `handle` a sticky error.
+    pub(super) fn fail(&mut self, handle: u64, error: &Error) {
+        if let Some((descriptor, entry)) = self.handles.get_mut(&handle) {
+            descriptor.fail(error);
+            entry.set(record(self.ino, handle, descriptor));
+        }
+    }
+
+    /// Records that dirty data of the file was lost.
+    pub(super) fn fail_all(&mut self, error: &Error) {
+        self.change_all(|descriptor| descriptor.fail(error));
+    }
+
+    /// Records that a lock on the file was lost.
+    pub(super) fn fence_all(&mut self, error: &Error) {
+        self.change_all(|descriptor| descriptor.fence(error));
+    }
+
+    fn change_all(&mut self, change: impl Fn(&mut Descriptor)) {
+        for (handle, (descriptor, entry)) in &mut self.handles {
+            change(descriptor);
+            entry.set(record(self.ino, *handle, descriptor));
+        }
     }
 }

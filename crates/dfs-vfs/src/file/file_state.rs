@@ -4,28 +4,21 @@
 //! the action. `docs/architecture.md` has the diagram.
 //!
 //! A *commit* makes the changes of a file durable and visible to other mounts. A *writer* is a
-//! handle that may change the file. The codes F3, F7 and F8 refer to the rules in
-//! `docs/semantics.md`.
-
-use crate::types::Visibility;
+//! handle that may change the file. A *hidden* file is whole or absent: other mounts see its
+//! creation or truncation only together with its data, when it is *published* by its first commit
+//! (rule F3 in `docs/semantics.md`).
 
 /// The state of an open inode, shared by all its handles on this mount.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileState {
     /// Everything is committed.
     Clean,
-    /// Created or truncated by open(2), and invisible to other mounts until it is committed (F3).
-    Private,
-    /// Dirty, but not private. The changes are also committed periodically in the background.
-    Shared,
-    /// Still dirty after a commit has ended, for example by a timeout, and no writer is left whose
-    /// close would commit again. A background commit is about to begin.
-    Queued,
-    /// A commit is in progress, or is queued in the client's write-behind log (F8). Writes
-    /// continue.
-    Committing,
-    /// Private and write-once (F7), and last closed by a killed process. The content is probably
-    /// incomplete, so the file goes to the trash when its last writer is released.
+    /// There are changes that any commit may take, or a commit is in progress.
+    Dirty,
+    /// Created or truncated by open(2), and not published yet.
+    Hidden,
+    /// Hidden, and last closed by a killed process. The content is probably incomplete, so it goes
+    /// to the trash when the last writer is released.
     Abandoned,
     /// Never committed and without a name. It is committed only if it is linked.
     Unnamed,
@@ -39,24 +32,19 @@ pub(crate) enum FileState {
 /// Something that happens to an open file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileEvent {
-    /// The content is about to change in place.
+    /// The content is about to change.
     Write,
-    /// open(2) with `O_TRUNC` is about to empty the file. No commit is in progress.
-    Replace(Visibility),
+    /// open(2) with `O_TRUNC` is about to empty the file, and hide it. No commit is in progress.
+    Hide,
     /// A descriptor of a writer is closed.
-    Close,
-    /// A killed process closes a descriptor of a writer of a write-once file.
-    Kill,
+    Close(Closer),
     /// The last handle of a writer is released.
     Release,
     /// fsync(2), or another operation that needs the file to be committed.
     Sync,
-    /// Like `Sync`, but leaves a private file uncommitted, because the caller must not make it
-    /// visible to other mounts.
-    SyncShared,
-    /// The commit interval has elapsed.
-    Tick,
-    /// A commit has ended without failing the file.
+    /// Like `Sync`, but does not publish a hidden file.
+    SyncVisible,
+    /// A commit has ended without failing the file, or its caller has stopped waiting.
     CommitEnded(Remaining),
     /// A file that was never committed loses its name.
     Unlink,
@@ -70,14 +58,26 @@ pub(crate) enum FileEvent {
     Vanish,
 }
 
+/// What a close says about a hidden file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Closer {
+    /// The process that opened the file has finished it.
+    Finished,
+    /// The file is still being written: a child process closes an inherited descriptor, or a shell
+    /// closes the original after it has duplicated the descriptor.
+    Unfinished,
+    /// The process is exiting because of a signal.
+    Killed,
+}
+
 /// The changes that remain dirty after a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remaining {
     Nothing,
-    /// Changes that a writer will commit when it closes the file.
-    Open,
-    /// Changes of a file that has no writer any more.
-    Closed,
+    /// Later changes, which a writer will commit when it closes the file.
+    Attended,
+    /// Changes of a file without a writer, or changes whose commit has missed its deadline.
+    Unattended,
 }
 
 /// The action that follows a transition.
@@ -86,9 +86,9 @@ pub(crate) enum FileAction {
     None,
     /// Commit the file.
     Commit,
-    /// Commit the file to the trash.
+    /// Move the dirty data to the trash.
     Trash,
-    /// Commit the file in the background.
+    /// Commit the file in the background, through an outage of any length.
     Enqueue,
     /// Drop the dirty data.
     Discard,
@@ -100,48 +100,39 @@ impl FileState {
     /// The state after `event`, and the action to take.
     pub(crate) fn next(self, event: FileEvent) -> (Self, FileAction) {
         use FileEvent as Event;
-        use FileState::{
-            Abandoned, Clean, Committing, Failed, Lost, Private, Queued, Shared, Unnamed,
-        };
-
-        let commit = (Committing, FileAction::Commit);
+        use FileState::{Abandoned, Clean, Dirty, Failed, Hidden, Lost, Unnamed};
 
         let stay = (self, FileAction::None);
         match (self, event) {
-            (Failed | Lost, Event::Write | Event::Replace(_)) => (self, FileAction::Reject),
+            (Failed | Lost, Event::Write | Event::Hide) => (self, FileAction::Reject),
             (Failed, Event::Recover) => (Clean, FileAction::Discard),
             (Failed, Event::Vanish) => (Lost, FileAction::Discard),
             (Lost, Event::Recover) => (Clean, FileAction::None),
             (Failed | Lost, _) | (_, Event::Recover | Event::Vanish) => stay,
             (_, Event::Fail) => (Failed, FileAction::Discard),
 
-            (Unnamed, Event::Link) => (Private, FileAction::None),
+            (Unnamed, Event::Link) => (Hidden, FileAction::None),
             (Unnamed, _) | (_, Event::Link) => stay,
             (_, Event::Unlink) => (Unnamed, FileAction::None),
 
-            (Clean, Event::Write) => (Shared, FileAction::None),
-            (Abandoned, Event::Write) | (Private | Abandoned, Event::Replace(_)) => {
-                (Private, FileAction::None)
-            }
-            (_, Event::Write) => stay,
-            (_, Event::Replace(Visibility::Commit)) => (Private, FileAction::None),
-            (_, Event::Replace(Visibility::Live)) => (Shared, FileAction::None),
+            (_, Event::Hide) | (Hidden | Abandoned, Event::Write) => (Hidden, FileAction::None),
+            (Clean | Dirty, Event::Write) => (Dirty, FileAction::None),
             (Clean, _) => stay,
 
-            (Private | Abandoned, Event::Kill) => (Abandoned, FileAction::None),
-            (Abandoned, Event::Release) => (Committing, FileAction::Trash),
-            (Private | Abandoned, Event::SyncShared) => stay,
-            (_, Event::Close | Event::Release) => commit,
-            (_, Event::Kill | Event::Sync | Event::SyncShared) | (Shared, Event::Tick) => commit,
-
-            // Commits can overlap. An earlier commit may therefore already have moved the file to
-            // `Shared` when the last commit ends.
-            (Committing | Shared, Event::CommitEnded(remaining)) => match remaining {
+            (Dirty, Event::CommitEnded(remaining)) => match remaining {
                 Remaining::Nothing => (Clean, FileAction::None),
-                Remaining::Open => (Shared, FileAction::None),
-                Remaining::Closed => (Queued, FileAction::Enqueue),
+                Remaining::Attended => stay,
+                Remaining::Unattended => (Dirty, FileAction::Enqueue),
             },
-            (_, Event::Tick | Event::CommitEnded(_)) => stay,
+            (Hidden | Abandoned, Event::Close(Closer::Killed)) => (Abandoned, FileAction::None),
+            (Abandoned, Event::Release) => (Dirty, FileAction::Trash),
+            (
+                Hidden | Abandoned,
+                Event::Close(Closer::Unfinished) | Event::SyncVisible | Event::CommitEnded(_),
+            ) => stay,
+            (_, Event::Close(_) | Event::Release | Event::Sync | Event::SyncVisible) => {
+                (Dirty, FileAction::Commit)
+            }
         }
     }
 
@@ -150,13 +141,15 @@ impl FileState {
         self != Self::Clean
     }
 
-    /// Whether a change of attributes, such as chmod(2), is left to the file's next commit instead
-    /// of causing a commit of its own.
+    /// Whether the file has a name, under which other mounts do not see its content yet.
+    pub(crate) fn is_hidden(self) -> bool {
+        matches!(self, Self::Hidden | Self::Abandoned)
+    }
+
+    /// Whether a change of the attributes or the size is left to the file's next commit instead of
+    /// causing a commit of its own.
     pub(crate) fn defers_attrs(self) -> bool {
-        matches!(
-            self,
-            Self::Private | Self::Queued | Self::Abandoned | Self::Unnamed
-        )
+        self.is_hidden() || self == Self::Unnamed
     }
 }
 
@@ -164,37 +157,34 @@ impl FileState {
 mod tests {
     use super::{FileEvent::*, FileState::*, *};
 
-    const STATES: [FileState; 9] = [
-        Clean, Private, Shared, Queued, Committing, Abandoned, Unnamed, Failed, Lost,
-    ];
+    const STATES: [FileState; 7] = [Clean, Dirty, Hidden, Abandoned, Unnamed, Failed, Lost];
 
-    /// One column per state of [`STATES`]. A cell is the next state (`.` if unchanged; `K` is
-    /// `Committing`), followed by the action: commit, trash, enqueue, discard or reject.
+    /// One column per state of [`STATES`]. A cell is the next state (`.` if unchanged), followed by
+    /// the action: commit, trash, enqueue, discard or reject.
     #[rustfmt::skip]
-    const TABLE: [(FileEvent, &str); 17] = [
-        //                                 C  P  S  Q  K  A  U  F  L
-        (Write,                           "S  .  .  .  .  P  .  .r .r"),
-        (Replace(Visibility::Commit),     "P  .  P  P  P  P  .  .r .r"),
-        (Replace(Visibility::Live),       "S  .  .  S  S  P  .  .r .r"),
-        (Close,                           ".  Kc Kc Kc .c Kc .  .  . "),
-        (Kill,                            ".  A  Kc Kc .c .  .  .  . "),
-        (Release,                         ".  Kc Kc Kc .c Kt .  .  . "),
-        (Sync,                            ".  Kc Kc Kc .c Kc .  .  . "),
-        (SyncShared,                      ".  .  Kc Kc .c .  .  .  . "),
-        (Tick,                            ".  .  Kc .  .  .  .  .  . "),
-        (CommitEnded(Remaining::Nothing), ".  .  C  .  C  .  .  .  . "),
-        (CommitEnded(Remaining::Open),    ".  .  .  .  S  .  .  .  . "),
-        (CommitEnded(Remaining::Closed),  ".  .  Qe .  Qe .  .  .  . "),
-        (Unlink,                          "U  U  U  U  U  U  .  .  . "),
-        (Link,                            ".  .  .  .  .  .  P  .  . "),
-        (Fail,                            "Fd Fd Fd Fd Fd Fd Fd .  . "),
-        (Recover,                         ".  .  .  .  .  .  .  Cd C "),
-        (Vanish,                          ".  .  .  .  .  .  .  Ld . "),
+    const TABLE: [(FileEvent, &str); 16] = [
+        //                                    C  D  H  A  U  F  L
+        (Write,                              "D  .  .  H  .  .r .r"),
+        (Hide,                               "H  H  .  H  .  .r .r"),
+        (Close(Closer::Finished),            ".  .c Dc Dc .  .  . "),
+        (Close(Closer::Unfinished),          ".  .c .  .  .  .  . "),
+        (Close(Closer::Killed),              ".  .c A  .  .  .  . "),
+        (Release,                            ".  .c Dc Dt .  .  . "),
+        (Sync,                               ".  .c Dc Dc .  .  . "),
+        (SyncVisible,                        ".  .c .  .  .  .  . "),
+        (CommitEnded(Remaining::Nothing),    ".  C  .  .  .  .  . "),
+        (CommitEnded(Remaining::Attended),   ".  .  .  .  .  .  . "),
+        (CommitEnded(Remaining::Unattended), ".  .e .  .  .  .  . "),
+        (Unlink,                             "U  U  U  U  .  .  . "),
+        (Link,                               ".  .  .  .  H  .  . "),
+        (Fail,                               "Fd Fd Fd Fd Fd .  . "),
+        (Recover,                            ".  .  .  .  .  Cd C "),
+        (Vanish,                             ".  .  .  .  .  Ld . "),
     ];
 
     fn parse(cell: &str, current: FileState) -> (FileState, FileAction) {
         let (state, action) = cell.split_at(1);
-        let state = "CPSQKAUFL".find(state).map_or(current, |at| STATES[at]);
+        let state = "CDHAUFL".find(state).map_or(current, |at| STATES[at]);
         let action = match action {
             "" => FileAction::None,
             "c" => FileAction::Commit,
@@ -221,7 +211,7 @@ mod tests {
     #[test]
     fn dirty_data_ends_only_in_a_commit_or_a_failure() {
         for (event, _) in TABLE {
-            for state in [Private, Shared, Queued, Committing, Abandoned, Unnamed] {
+            for state in [Dirty, Hidden, Abandoned, Unnamed] {
                 let (next, action) = state.next(event);
                 assert!(next != Clean || event == CommitEnded(Remaining::Nothing));
                 assert!(action != FileAction::Discard || event == Fail);
@@ -231,9 +221,9 @@ mod tests {
 
     #[test]
     fn last_release_leaves_no_named_file_behind() {
-        for state in STATES {
-            let (next, _) = state.next(Release);
-            assert!(!matches!(next, Private | Shared | Abandoned), "{state:?}");
+        for state in [Dirty, Hidden, Abandoned] {
+            let (_, action) = state.next(Release);
+            assert!(matches!(action, FileAction::Commit | FileAction::Trash));
         }
     }
 }

@@ -1,16 +1,19 @@
 //! The open file descriptions of a mount, by the handle that the kernel sends with each request.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 
 use dfs_client::{ClusterFile, FileReader, GrantKeeper};
 use dfs_types::InodeId;
 
 use super::{
     descriptor::{Access, Origin, Syscall},
-    file_state::FileState,
+    file_state::{Closer, FileState},
     open_inode::OpenInode,
 };
-use crate::{error::Error, handles::HandleTable, types::OpenMode};
+use crate::{error::Error, handles::HandleTable, kernel::heuristics::procfs, types::OpenMode};
 
 /// An open file description.
 pub(crate) struct FileHandle {
@@ -22,6 +25,11 @@ pub(crate) struct FileHandle {
     /// The thread that opened the file, by which the prefetcher recognizes a thread that reads one
     /// file after another.
     opener: u32,
+    /// The process that opened the file, if the file was hidden then.
+    opener_process: Option<u32>,
+    /// Whether a close by that process publishes the file: something has been written, or the file
+    /// was created exclusively, as a lock file is.
+    may_publish: AtomicBool,
     /// Holds the read-ahead state. Created by the first read.
     reader: OnceLock<FileReader>,
     /// The inode's page epoch when the handle was opened. The page epoch is a counter that grows
@@ -43,7 +51,10 @@ impl FileHandle {
         page_epoch: u64,
         grant_keeper: Option<GrantKeeper>,
     ) -> Self {
+        let is_hidden = inode.state().is_hidden();
         Self {
+            opener_process: is_hidden.then(|| procfs::process_of(opener)),
+            may_publish: AtomicBool::new(mode.is_exclusive()),
             inode,
             access: Access::of(mode, origin),
             origin,
@@ -63,6 +74,8 @@ impl FileHandle {
             origin: Origin::Unchanged,
             executes: false,
             opener: 0,
+            opener_process: None,
+            may_publish: AtomicBool::new(false),
             reader: OnceLock::new(),
             page_epoch: 0,
             // Space is granted for a subvolume, and the subvolume of an inherited file is unknown
@@ -87,6 +100,27 @@ impl FileHandle {
         self.opener
     }
 
+    /// Records that the content has been changed through this handle.
+    pub(crate) fn record_change(&self) {
+        self.may_publish.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns what it says about a hidden file that `thread` closes a descriptor of this handle.
+    pub(crate) fn closer(&self, thread: u32) -> Closer {
+        if !self.inode.state().is_hidden() {
+            return Closer::Unfinished;
+        }
+        if procfs::is_killed(thread) {
+            return Closer::Killed;
+        }
+        let is_opener = |process| thread == self.opener || procfs::process_of(thread) == process;
+        if self.may_publish.load(Ordering::Relaxed) && self.opener_process.is_some_and(is_opener) {
+            Closer::Finished
+        } else {
+            Closer::Unfinished
+        }
+    }
+
     /// Whether [`Self::reader`] has been called.
     pub(crate) fn has_reader(&self) -> bool {
         self.reader.get().is_some()
@@ -100,7 +134,7 @@ impl FileHandle {
     /// Records that the kernel has sent a request with this handle. It has then processed the reply
     /// to the open request, and has dropped the pages that were stale at that time.
     pub(crate) fn confirm_pages(&self) {
-        self.inode.confirm_pages(self.page_epoch);
+        self.inode.kernel_file().confirm_pages(self.page_epoch);
     }
 
     /// Returns the content of the file for reading, or the sticky error that a read must report.

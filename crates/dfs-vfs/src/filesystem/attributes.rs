@@ -17,7 +17,9 @@ use crate::{
     error::Error,
     file::{
         file_state::FileState,
-        open_inode::{ContentChange, OpenInode, OpenInodes},
+        inode_table::OpenInodes,
+        open_inode::{ContentChange, OpenInode},
+        refresh,
     },
     kernel::{heuristics::procfs, page_cache::PAGE_BYTES},
     permissions,
@@ -60,7 +62,7 @@ impl InodeAttributes {
         if let Some(inode) = self.inodes.get(ino)
             && (inode.handle_count() > 0 || inode.state() != FileState::Clean)
         {
-            return inode.getattr(None).await;
+            return refresh::getattr(&inode).await;
         }
         let is_root = ino == self.mount.options().root;
         if let Some(cached) = self.mount.cache().attr(ino) {
@@ -256,12 +258,12 @@ impl InodeAttributes {
         // Avoid `getattr` for an open file. It may wait for the kernel to drop pages, and the
         // caller's write has locked some of those pages.
         let attr = match self.inodes.get(ino) {
-            Some(inode) => inode.refreshed_file(None).await?.attr(),
+            Some(inode) => refresh::file_for_stat(&inode).await?.attr(),
             None => self.getattr(ino).await?.attr,
         };
         if let Some(mode) = permissions::mode_without_set_id(&attr, caller) {
             self.change_attr(ino, mode_change(mode)).await?;
-            self.mount.kernel().invalidate_attr(ino);
+            self.inodes.expire_attrs(ino);
         }
         Ok(())
     }

@@ -23,7 +23,8 @@ use crate::{
     error::Error,
     file::{
         file_state::FileEvent,
-        open_inode::{OpenInodes, StalledCommit},
+        inode_table::OpenInodes,
+        refresh,
     },
     kernel::heuristics::retried_calls::Attempt,
     permissions::{self, check_not_snapshot},
@@ -61,7 +62,7 @@ impl ExtendedAttributes {
     /// the kernel and records that.
     async fn xattr_presence(&self, ino: InodeId) -> Result<XattrPresence, Error> {
         if let Some(inode) = self.inodes.get(ino) {
-            return Ok(inode.refreshed_file(None).await?.attr().xattrs);
+            return Ok(refresh::file_for_stat(&inode).await?.attr().xattrs);
         }
         if let Some(attr) = self.mount.cache().permissions(ino) {
             return Ok(attr.xattrs);
@@ -130,7 +131,7 @@ impl ExtendedAttributes {
             && let Some(inode) = self.inodes.get(ino)
         {
             inode
-                .commit(FileEvent::Sync, None, StalledCommit::Fail)
+                .commit(FileEvent::Sync, None)
                 .await?;
         }
         self.store_xattr(ino, name, value, mode, attempt).await
@@ -169,7 +170,7 @@ impl ExtendedAttributes {
                 inode.set_attr_with_commit(change).await?;
             }
         }
-        self.mount.kernel().invalidate_attr(ino);
+        self.inodes.expire_attrs(ino);
         Ok(())
     }
 

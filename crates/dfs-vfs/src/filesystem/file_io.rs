@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dfs_client::{AppendEnd, FileLayout, Seek};
+use dfs_client::{AppendEnd, FileLayout, FileReader, LayoutChange, Seek};
 use dfs_types::layout::FILE_SIZE_MAX;
 use futures::FutureExt as _;
 
@@ -16,10 +16,10 @@ use super::attributes::InodeAttributes;
 use crate::{
     error::Error,
     file::{
-        file_state::FileEvent,
         holes,
         open_files::{FileHandle, OpenFiles},
-        open_inode::{OpenInode, OpenInodes, StalledCommit},
+        inode_table::OpenInodes,
+        open_inode::OpenInode,
     },
     kernel::page_cache::PAGE_BYTES,
     scan::FilePrefetcher,
@@ -55,19 +55,29 @@ impl FileIo {
         len: usize,
     ) -> Result<Vec<Bytes>, Error> {
         let open = self.files.resolve(handle)?;
-        let outcome = self.read_content(handle, &open, offset, len).await;
+        let outcome = self.reader(handle, &open).await?.read_at(offset, len).await;
         // Fetching the file's layout may have revealed a commit of another mount.
-        open.inode().invalidate_stale_pages();
-        outcome
+        open.inode().kernel_file().catch_up_in_background();
+        Ok(outcome?)
     }
 
-    async fn read_content(
+    pub(super) async fn read_pages(
         &self,
         handle: u64,
-        open: &FileHandle,
         offset: u64,
         len: usize,
     ) -> Result<Vec<Bytes>, Error> {
+        let open = self.files.resolve(handle)?;
+        let reader = self.reader(handle, &open).await?;
+        let kernel_file = open.inode().kernel_file();
+        let range = offset..offset.saturating_add(len as u64);
+        let outcome = kernel_file.read_pages(reader, range).await;
+        kernel_file.catch_up_in_background();
+        outcome
+    }
+
+    /// Returns the reader of `open`, once a prefetch of its file has ended.
+    async fn reader<'a>(&self, handle: u64, open: &'a FileHandle) -> Result<&'a FileReader, Error> {
         let file = open.readable(handle).await?;
         if file.size() <= FileLayout::PREFETCH_BYTES_MAX {
             let prefetcher = &self.file_prefetcher;
@@ -76,34 +86,7 @@ impl FileIo {
             }
             prefetcher.wait_for(file.ino()).await;
         }
-        let reader = open.reader(file);
-        Ok(reader.read_at(offset, len).await?)
-    }
-
-    pub(super) async fn read_pages(
-        &self,
-        handle: u64,
-        offset: u64,
-        len: usize,
-        caller: Caller,
-    ) -> Result<Vec<Bytes>, Error> {
-        let open = self.files.resolve(handle)?;
-        let mut outcome = self.read_content(handle, &open, offset, len).await;
-        if let Ok(pieces) = &outcome {
-            let read: usize = pieces.iter().map(Bytes::len).sum();
-            if read < len {
-                let range = offset..offset.saturating_add(len as u64);
-                let end = offset + read as u64;
-                let verdict = open.inode().permit_short_read(handle, range, end, caller);
-                outcome = verdict.await.and(outcome);
-            }
-        }
-        // Invalidate only after `permit_short_read`. The kernel ignores the size in the reply to a
-        // request that is older than the last invalidation, so `permit_short_read` would reject
-        // this request if the invalidation came first. The kernel does not repeat the read of a
-        // partly written page, so the program would get the error.
-        open.inode().invalidate_stale_pages();
-        outcome
+        Ok(open.reader(file))
     }
 
     pub(super) async fn seek(&self, handle: u64, offset: u64, target: Seek) -> Result<u64, Error> {
@@ -136,9 +119,12 @@ impl FileIo {
         data: &[u8],
     ) -> Result<(), Error> {
         let open = self.files.writable(handle)?;
+        open.record_change();
         let outcome = Self::write_inode(open.inode(), handle, offset, data).await;
         if let Err(error) = &outcome {
-            open.inode().drop_rejected_write();
+            // The kernel copies the data into its page cache before it sends the request, and may
+            // leave it there.
+            open.inode().kernel_file().expire_pages();
             if matches!(offset, WriteOffset::Mapped(_)) && error.errno() == libc::ENOSPC {
                 // The program that dirtied the page may have exited, so log the error and keep it
                 // for the next fsync(2).
@@ -171,32 +157,16 @@ impl FileIo {
         let outcome = match offset {
             WriteOffset::At(offset) => file.write_at(offset, data).await,
             WriteOffset::Mapped(offset) => file.write_back_at(offset, data).await,
-            WriteOffset::End { expected } => {
+            WriteOffset::End { expected } | WriteOffset::DirectEnd { expected } => {
+                let outcome = file.append(data, append_end(offset, data.len())).await;
                 let expected_end = expected.saturating_add(data.len() as u64);
-                // The kernel splits a write(2) at the request size limit and after a page that it
-                // has only partly filled. A request that ends at either kind of boundary may
-                // therefore be followed by more of the same append.
-                let is_full = data.len() == WRITE_BYTES_MAX as usize;
-                let end = if is_full || expected_end.is_multiple_of(PAGE_BYTES) {
-                    AppendEnd::MayContinue
-                } else {
-                    AppendEnd::Complete
-                };
-                let outcome = file.append(data, end).await;
-                if file.size() != expected_end {
-                    inode.mark_pages_stale();
-                    inode.record_kernel_size(expected_end);
+                if outcome.is_ok() && file.size() != expected_end {
+                    inode.kernel_file().record_misplaced_append(expected_end);
                 }
                 outcome
             }
         };
-        change.finish(outcome)?;
-        if let WriteOffset::At(start) | WriteOffset::End { expected: start } = offset {
-            let end = start.saturating_add(data.len() as u64);
-            let pages_end = end.div_ceil(PAGE_BYTES).saturating_mul(PAGE_BYTES);
-            inode.record_written_pages(start - start % PAGE_BYTES..pages_end);
-        }
-        Ok(())
+        change.finish(outcome)
     }
 
     pub(super) fn fail_handle(&self, handle: u64, error: &Error) {
@@ -214,9 +184,7 @@ impl FileIo {
         attr.is_none_or(|attr| attr.mode & (libc::S_ISUID | libc::S_ISGID) != 0)
     }
 
-    /// Sets the size of the file. truncate(2) has no handle, and no close(2) will follow it, so in
-    /// that case the file is committed even if it is private (created or truncated by open(2), and
-    /// not yet visible to other mounts).
+    /// Sets the size of the file. `handle` is set for ftruncate(2).
     pub(super) async fn truncate(
         &self,
         inode: &Arc<OpenInode>,
@@ -224,25 +192,11 @@ impl FileIo {
         size: u64,
         caller: Caller,
     ) -> Result<(), Error> {
-        inode.prepare_layout_change().await?;
-        let change = self
-            .attributes
-            .begin_unprivileged_write(inode, handle, caller)
-            .await?;
-        let outcome = change.file().truncate(size).await;
-        let outcome = change.finish(outcome);
-        match handle {
-            Some(handle) => {
-                outcome?;
-                inode.commit_layout_change(handle).await
-            }
-            None => {
-                inode
-                    .commit(FileEvent::Sync, None, StalledCommit::Fail)
-                    .await?;
-                outcome
-            }
+        if caller.uid != 0 {
+            self.attributes.clear_set_id(inode.ino(), caller).await?;
         }
+        let change = LayoutChange::Truncate(size);
+        inode.change_layout(handle, &[change]).await
     }
 
     pub(super) async fn allocate(
@@ -260,20 +214,22 @@ impl FileIo {
             let file = open.inode().file().await?;
             file.check_quota(offset..end).boxed().await?;
         }
-        open.inode().prepare_layout_change().await?;
-        let change = self
-            .attributes
-            .begin_unprivileged_write(open.inode(), Some(handle), caller)
-            .await?;
-        let mut outcome = Ok(());
-        if matches!(mode, FallocateMode::Punch | FallocateMode::Zero) {
-            outcome = change.file().punch_hole(offset, len).await;
+        let hole = LayoutChange::PunchHole {
+            offset,
+            length: len,
+        };
+        let changes: &[_] = match mode {
+            FallocateMode::KeepSize => return Ok(()),
+            FallocateMode::Extend => &[LayoutChange::Extend(end)],
+            FallocateMode::Punch => &[hole],
+            FallocateMode::Zero => &[hole, LayoutChange::Extend(end)],
+        };
+        if caller.uid != 0 {
+            self.attributes.clear_set_id(open.inode().ino(), caller).await?;
         }
-        if outcome.is_ok() && matches!(mode, FallocateMode::Extend | FallocateMode::Zero) {
-            outcome = change.file().extend(end).await;
-        }
-        change.finish(outcome)?;
-        open.inode().commit_layout_change(handle).await
+        open.inode().change_layout(Some(handle), changes).await?;
+        open.inode().kernel_file().record_write();
+        Ok(())
     }
 
     pub(super) async fn copy_range(
@@ -302,6 +258,23 @@ impl FileIo {
             .copy_from(source, from.1, to.1, len)
             .boxed()
             .await;
-        change.finish(outcome)?.ok_or(DIRTY_SOURCE)
+        let cloned = change.finish(outcome)?.ok_or(DIRTY_SOURCE)?;
+        target.record_change();
+        Ok(cloned)
+    }
+}
+
+/// Guesses whether an append of `length` bytes is the last part of its write(2).
+fn append_end(offset: WriteOffset, length: usize) -> AppendEnd {
+    // The kernel splits a write after as many pages as a request can have. The first and the last
+    // of them may be partly used.
+    let is_full = length as u64 > u64::from(WRITE_BYTES_MAX) - PAGE_BYTES;
+    // It splits a buffered write also after a page that it has only partly filled.
+    let ends_with_page = matches!(offset, WriteOffset::End { expected }
+        if expected.saturating_add(length as u64).is_multiple_of(PAGE_BYTES));
+    if is_full || ends_with_page {
+        AppendEnd::MayContinue
+    } else {
+        AppendEnd::Complete
     }
 }

@@ -6,9 +6,9 @@
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
-use std::{num::NonZeroUsize, sync::Arc};
+use std::{num::NonZeroUsize, sync::Arc, time::Duration};
 
-use dfs_client::{CallingThread, CreateOutcome, NewFile, XattrMode};
+use dfs_client::{CreateOutcome, LayoutChange, NewFile, XattrMode};
 use dfs_os::failpoint::{self, Failpoint};
 use dfs_types::{
     Attr, FileKind, InodeId,
@@ -17,6 +17,7 @@ use dfs_types::{
 use futures::FutureExt as _;
 use lru::LruCache;
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use super::{attributes::InodeAttributes, extended_attributes::ExtendedAttributes};
 use crate::{
@@ -25,9 +26,10 @@ use crate::{
     error::Error,
     file::{
         descriptor::{Access, Origin},
-        file_state::{FileEvent, FileState},
+        file_state::FileState,
+        inode_table::OpenInodes,
         open_files::{FileHandle, OpenFiles},
-        open_inode::{OpenInode, OpenInodes, StalledCommit},
+        open_inode::OpenInode,
     },
     kernel::heuristics::retried_calls::Attempt,
     permissions::{self, check_not_snapshot},
@@ -38,6 +40,11 @@ use crate::{
 
 /// Number of files remembered to avoid logging a rejected write repeatedly.
 const LOGGED_REJECTIONS_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("not zero");
+
+/// How long a creation waits for another user's creation of the same name to be committed, and how
+/// often it checks.
+const CREATION_WAIT: Duration = Duration::from_secs(2);
+const CREATION_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 pub(super) struct FileOpener {
     mount: Arc<MountContext>,
@@ -96,19 +103,10 @@ impl FileOpener {
         if mode.modifies() {
             self.check_write_once(&file.attr())?;
         }
-        let handle = self.files.allocate();
-        if !mode.modifies() {
-            // Register the reader before the kernel is told the size. Otherwise a refresh could
-            // switch to content that another mount has rewritten in between, and the program would
-            // read the new content with the old size.
-            inode
-                .fresh_readers()
-                .add(handle, CallingThread::new(caller.pid));
-        }
         if !mode.truncates() {
-            inode.update_kernel_for_open(file).await;
+            inode.kernel_file().update_for_open(file).await;
         }
-        self.add_handle(&inode, handle, mode, Origin::Unchanged, caller)
+        self.add_handle(&inode, mode, Origin::Unchanged, caller)
             .await
     }
 
@@ -135,42 +133,46 @@ impl FileOpener {
             gid: caller.gid,
             exclusive: open.is_exclusive(),
         };
-        let file = match self
-            .mount
-            .client()
-            .create_file(parent, name, new)
-            .boxed()
-            .await?
-        {
-            CreateOutcome::Created(file) => file,
-            CreateOutcome::Joined(file) => {
-                // Another mount is creating this file. The leader's reservation of the name has
-                // only the initial mode, and that mount may have restricted the mode since. So only
-                // the owner and root may open the file.
-                let attr = file.attr();
-                let is_trusted = caller.uid == 0 || caller.uid == attr.uid;
-                if !is_trusted || !permissions::may_open(&attr, open, caller) {
-                    return Err(Error::AccessDenied);
+        let give_up_at = Instant::now() + CREATION_WAIT;
+        let file = loop {
+            let client = self.mount.client();
+            let file = match client.create_file(parent, name, new).boxed().await? {
+                CreateOutcome::Created(file) => break file,
+                CreateOutcome::Joined(file) => file,
+                CreateOutcome::Exists(attr) => {
+                    return self.open_existing(&attr, open, caller).await;
                 }
+            };
+            // Another mount is creating this file. The leader's reservation of the name has only
+            // the initial mode, and that mount may have restricted the mode since. So only the
+            // owner and root may open the file before it is committed.
+            let attr = file.attr();
+            let is_trusted = caller.uid == 0 || caller.uid == attr.uid;
+            if is_trusted && permissions::may_open(&attr, open, caller) {
                 if open.modifies() {
                     self.check_write_once(&attr)?;
                 }
-                file
+                break file;
             }
-            CreateOutcome::Exists(attr) => return self.open_existing(&attr, open, caller).await,
+            if Instant::now() >= give_up_at {
+                return Err(Error::AccessDenied);
+            }
+            drop(file);
+            sleep(CREATION_RETRY_DELAY).await;
         };
         let state = match self.visibility(&file.attr(), open) {
-            Visibility::Commit => FileState::Private,
-            Visibility::Live => FileState::Shared,
+            Visibility::Commit => FileState::Hidden,
+            Visibility::Live => FileState::Dirty,
         };
         let inode = self.inodes.register(&file, state);
         self.inodes
             .uncommitted_names()
             .insert(parent, name, file.ino());
         let opened = self
-            .add_handle(&inode, self.files.allocate(), open, Origin::Emptied, caller)
+            .add_handle(&inode, open, Origin::Emptied, caller)
             .await?;
-        Ok((self.inodes.entry_reply(parent, name, file.attr()), opened))
+        let entry = self.inodes.open_entry_reply((parent, name), &inode).await?;
+        Ok((entry, opened))
     }
 
     /// Opens the inode that [`Self::create`] has found under its name.
@@ -189,12 +191,11 @@ impl FileOpener {
         let inode = self.inodes.fetch_inode(attr.ino).await?;
         let file = inode.file().await?;
         if !mode.truncates() {
-            inode.update_kernel_for_open(file).await;
+            inode.kernel_file().update_for_open(file).await;
         }
         let opened = self
             .add_handle(
                 &inode,
-                self.files.allocate(),
                 mode,
                 Origin::Unchanged,
                 caller,
@@ -251,7 +252,7 @@ impl FileOpener {
         }
         let inode = self.inodes.register(&file, FileState::Unnamed);
         let opened = self
-            .add_handle(&inode, self.files.allocate(), open, Origin::Emptied, caller)
+            .add_handle(&inode, open, Origin::Emptied, caller)
             .await?;
         let attr = Attr {
             nlink: 1,
@@ -260,8 +261,8 @@ impl FileOpener {
         Ok((EntryReply::uncached(attr), opened))
     }
 
-    /// Decides when other mounts see a file that is created or truncated with `mode`: only after
-    /// its first commit (the file is *private*), or at once (rule F3 in `docs/semantics.md`).
+    /// Decides when other mounts see a file that is created or truncated with `mode`: at once,
+    /// or only when it is complete (rule F3 in `docs/semantics.md`).
     fn visibility(&self, attr: &Attr, mode: OpenMode) -> Visibility {
         if self.mount.is_write_once(attr) {
             Visibility::Commit
@@ -276,9 +277,8 @@ impl FileOpener {
     async fn add_handle(
         &self,
         inode: &Arc<OpenInode>,
-        handle: u64,
         mode: OpenMode,
-        mut origin: Origin,
+        origin: Origin,
         caller: Caller,
     ) -> Result<OpenReply, Error> {
         let attr = inode.file().await?.attr();
@@ -289,34 +289,34 @@ impl FileOpener {
         if mode.truncates() && !mode.writes() && self.files.is_executing(inode.ino()) {
             return Err(Error::TextBusy);
         }
-        if mode.truncates() {
-            if origin == Origin::Unchanged && caller.uid != 0 {
-                self.attributes.clear_set_id(inode.ino(), caller).await?;
-            }
-            origin = Origin::Emptied;
+        if mode.truncates() && origin == Origin::Unchanged && caller.uid != 0 {
+            self.attributes.clear_set_id(inode.ino(), caller).await?;
         }
+        let is_new = origin == Origin::Emptied;
+        let origin = if mode.truncates() {
+            Origin::Emptied
+        } else {
+            origin
+        };
         let access = Access::of(mode, origin);
+        let handle = self.files.allocate();
         inode.add_handle(handle, access)?;
         let begin_content = async {
-            // `O_TRUNC` applies to a new file too, because another mount may have opened the same
-            // new file and may commit data to it first.
+            let visibility = self.visibility(&attr, mode);
             if mode.truncates() {
-                inode.replace(self.visibility(&attr, mode)).await?;
+                let empty = Self::empty(inode, visibility);
+                inode.kernel_file().truncate(0, empty).await?;
             }
-            if origin == Origin::Emptied && self.mount.options().visibility == Visibility::Live {
-                // With `visibility=live`, other mounts must see the file before open(2) returns.
-                // `SyncShared` does not commit a write-once file, which stays private, or a file
-                // without a name.
-                let commit = inode.commit(FileEvent::SyncShared, Some(handle), StalledCommit::Fail);
-                commit.boxed().await?;
+            if is_new && inode.state() == FileState::Dirty {
+                inode.commit_creation(handle).await?;
             }
             Ok::<(), Error>(())
         };
-        if let Err(error) = begin_content.await {
+        if let Err(error) = begin_content.boxed().await {
             inode.remove_handle(handle);
             return Err(error);
         }
-        let (caching, page_epoch) = inode.cache_mode();
+        let (caching, page_epoch) = inode.kernel_file().cache_mode();
         let grant_keeper =
             (access != Access::Read).then(|| self.mount.client().keep_space_for(&attr));
         let open = FileHandle::new(
@@ -334,6 +334,21 @@ impl FileOpener {
             caching,
             needs_flush: access != Access::Read,
         })
+    }
+
+    /// Applies `O_TRUNC`.
+    async fn empty(inode: &Arc<OpenInode>, visibility: Visibility) -> Result<(), Error> {
+        match visibility {
+            Visibility::Commit => inode.replace_hidden().await,
+            // `O_TRUNC` applies to a new file too, because another mount may have opened the same
+            // new file and may commit data to it first. It is part of the commit of the creation.
+            Visibility::Live if inode.is_new() => {
+                let change = inode.begin_write(None).await?;
+                let outcome = change.file().replace_content().await;
+                change.finish(outcome)
+            }
+            Visibility::Live => inode.change_layout(None, &[LayoutChange::Replace]).await,
+        }
     }
 
     /// Returns the open inode of a file that may be truncated.

@@ -24,9 +24,10 @@ use crate::{
         file_state::{FileEvent, FileState},
         locks::{self, LockTable, LockWait},
         open_files::{FileHandle, OpenFiles},
-        open_inode::{OpenInodes, StalledCommit},
+        inode_table::OpenInodes,
+        open_inode::OpenInode,
+        refresh,
     },
-    kernel::heuristics::procfs,
     takeover::{CheckpointEntry, CheckpointLog},
     types::{Caller, LockOwnerKey},
 };
@@ -67,10 +68,10 @@ impl FileSynchronizer {
     ) -> Result<(), Error> {
         let inode = open.inode();
         inode.check_failure();
-        let outcome = if inode.is_broken(handle) {
-            Ok(())
-        } else {
-            inode.commit(event, Some(handle), StalledCommit::Fail).await
+        let outcome = match event {
+            _ if inode.is_broken(handle) => Ok(()),
+            FileEvent::Close(_) => inode.commit_or_log(event, Some(handle)).await,
+            _ => inode.commit(event, Some(handle)).await,
         };
         inode.report(handle, call).and(outcome)?;
         // Also fail if the write-behind log, the client's queue of changes whose system calls have
@@ -88,20 +89,17 @@ impl FileSynchronizer {
     ) -> Result<(), Error> {
         let open = self.files.resolve(handle)?;
         let ino = open.inode().ino();
+        open.inode().kernel_file().record_new_call();
         let mut outcome = Ok(());
         if open.access() != Access::Read {
-            let event = if open.inode().is_write_once() && procfs::is_killed(caller.pid) {
-                FileEvent::Kill
-            } else {
-                FileEvent::Close
-            };
+            let event = FileEvent::Close(open.closer(caller.pid));
             outcome = self
                 .commit_and_report(handle, &open, event, Syscall::Close)
                 .await;
         }
         if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
             let committed = self
-                .commit_for_unlock(handle, &open, FileEvent::SyncShared)
+                .commit_for_unlock(handle, &open, FileEvent::SyncVisible)
                 .await;
             self.locks
                 .unlock(ino, locks::whole_file(LockClass::Record, lock_owner))
@@ -122,15 +120,19 @@ impl FileSynchronizer {
             .await;
         outcome.and(self.inodes.deferred().take_error())?;
         if !is_refreshed_by_commit {
-            inode.ensure_current().await?;
+            refresh::ensure_current(inode).await?;
         }
-        inode.update_kernel().await
+        inode.kernel_file().update(inode.file().await?).await;
+        Ok(())
     }
 
     pub(super) async fn fsyncdir(&self, dir: InodeId) -> Result<(), Error> {
         self.mount.client().drain_log().await?;
         let is_root = dir == self.mount.options().root;
         if is_root {
+            let mut closed = self.inodes.dirty();
+            closed.retain(|inode| !inode.has_writer());
+            commit_files(closed).await?;
             self.mount.client().wait_for_salvage().await?;
         }
         let stalled = self.inodes.deferred().take_error();
@@ -144,30 +146,22 @@ impl FileSynchronizer {
 
     pub(super) async fn syncfs(&self) -> Result<(), Error> {
         self.mount.client().drain_log().await?;
-        let outcome = self.commit_open_files(FileEvent::SyncShared).await;
-        outcome.and(self.fsyncdir(self.mount.options().root).await)
+        commit_files(self.inodes.dirty()).await?;
+        self.fsyncdir(self.mount.options().root).await
     }
 
     pub(super) async fn commit_all(&self) -> Result<(), Error> {
-        for inode in self.inodes.all() {
-            if inode.state() == FileState::Unnamed {
-                return Err(Error::UnlinkedFileOpen(inode.ino()));
+        for inode in self.inodes.dirty() {
+            match inode.state() {
+                FileState::Unnamed => return Err(Error::UnlinkedFileOpen(inode.ino())),
+                state if state.is_hidden() => return Err(Error::HiddenFileOpen(inode.ino())),
+                _ => {}
             }
         }
         self.mount.client().drain_log().await?;
-        self.commit_open_files(FileEvent::Sync).await?;
+        commit_files(self.inodes.dirty()).await?;
         self.mount.client().wait_for_salvage().await?;
         self.inodes.deferred().peek_error()
-    }
-
-    /// Applies `event` to every open file, and returns the first error.
-    async fn commit_open_files(&self, event: FileEvent) -> Result<(), Error> {
-        let mut commits = Vec::new();
-        for inode in self.inodes.all() {
-            commits.push(async move { inode.commit(event, None, StalledCommit::Keep).await });
-        }
-        let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
-        outcomes.into_iter().collect()
     }
 
     pub(super) async fn release(&self, handle: u64) {
@@ -187,13 +181,15 @@ impl FileSynchronizer {
             return;
         };
         let inode = open.inode();
-        let is_unused = matches!(inode.state(), FileState::Private | FileState::Shared)
-            && inode.handle_count() == 1;
+        let is_unused = inode.state() == FileState::Hidden && inode.handle_count() == 1;
         if open.origin() == Origin::Emptied && is_unused {
             inode.discard();
         }
+        // The kernel has not applied the truncation to its own pages and size.
+        if open.origin() == Origin::Emptied {
+            inode.kernel_file().forget_size();
+        }
         self.close_handle(handle, &open).await;
-        inode.invalidate_stale_pages();
     }
 
     async fn close_handle(&self, handle: u64, open: &FileHandle) {
@@ -202,13 +198,13 @@ impl FileSynchronizer {
         let mut outcome = Ok(());
         if inode.remove_handle(handle) {
             outcome = inode
-                .commit(FileEvent::Release, None, StalledCommit::Keep)
+                .commit_or_log(FileEvent::Release, None)
                 .await;
         }
         if self.locks.has_handle(handle) {
             let drained = self.mount.client().drain_log().await.map_err(Error::from);
             let committed = inode
-                .commit(FileEvent::SyncShared, None, StalledCommit::Keep)
+                .commit(FileEvent::SyncVisible, None)
                 .await;
             outcome = outcome.and(drained).and(committed);
             self.locks.release_handle(handle).boxed().await;
@@ -235,7 +231,7 @@ impl FileSynchronizer {
         // does not. Another mount could then create the name again and lock a different inode.
         if open.access() != Access::Read && open.inode().is_new() {
             open.inode()
-                .commit(FileEvent::Sync, Some(handle), StalledCommit::Fail)
+                .commit(FileEvent::Sync, Some(handle))
                 .await?;
         }
         let client = self.mount.client();
@@ -254,8 +250,9 @@ impl FileSynchronizer {
         if inode.state() == FileState::Unnamed {
             return Ok(());
         }
-        inode.revalidate(grant.attr).await?;
-        inode.update_kernel().await
+        refresh::revalidate(inode, grant.attr).await?;
+        inode.kernel_file().update(inode.file().await?).await;
+        Ok(())
     }
 
     pub(super) async fn test_lock(
@@ -293,7 +290,7 @@ impl FileSynchronizer {
     ) -> Result<(), Error> {
         self.mount.client().drain_log().await?;
         open.inode()
-            .commit(event, Some(handle), StalledCommit::Fail)
+            .commit(event, Some(handle))
             .await
     }
 
@@ -303,11 +300,21 @@ impl FileSynchronizer {
     }
 }
 
+/// Commits each of `inodes` that is not hidden, and returns the first error.
+async fn commit_files(inodes: Vec<Arc<OpenInode>>) -> Result<(), Error> {
+    let mut commits = Vec::new();
+    for inode in inodes {
+        commits.push(async move { inode.commit(FileEvent::SyncVisible, None).await });
+    }
+    let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
+    outcomes.into_iter().collect()
+}
+
 /// The event for an unlock through `open`. An unlock by a reader must not commit a private file,
 /// which a writer has created or truncated and other mounts do not see yet.
 fn unlock_event(open: &FileHandle) -> FileEvent {
     match open.access() {
-        Access::Read => FileEvent::SyncShared,
+        Access::Read => FileEvent::SyncVisible,
         Access::Write | Access::Append => FileEvent::Sync,
     }
 }

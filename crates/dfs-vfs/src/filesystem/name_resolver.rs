@@ -15,7 +15,7 @@ use super::attributes::InodeAttributes;
 use crate::{
     context::MountContext,
     error::Error,
-    file::open_inode::OpenInodes,
+    file::inode_table::OpenInodes,
     kernel::heuristics::procfs,
     scan::{FilePrefetcher, Statahead},
     types::{Caller, EntryReply},
@@ -70,8 +70,7 @@ impl NameResolver {
         caller: Caller,
     ) -> Result<EntryReply, Error> {
         if let Some(inode) = self.inodes.uncommitted_file(parent, name).await? {
-            let attr = inode.file().await?.attr();
-            return Ok(self.inodes.entry_reply(parent, name, attr));
+            return self.inodes.open_entry_reply((parent, name), &inode).await;
         }
         let mut cached = self.mount.cache().lookup(parent, name);
         if cached.is_none() {

@@ -16,10 +16,7 @@ use crate::{
     cancellation,
     context::MountContext,
     error::Error,
-    file::{
-        file_state::FileEvent,
-        open_inode::{OpenInodes, StalledCommit},
-    },
+    file::inode_table::OpenInodes,
     types::{Caller, EntryReply},
 };
 
@@ -97,19 +94,12 @@ impl NamespaceEditor {
         parent: InodeId,
         name: &[u8],
     ) -> Result<EntryReply, Error> {
-        if let Some(inode) = self.inodes.get(ino)
-            && (inode.is_new() || inode.is_being_rewritten())
-        {
+        if let Some(inode) = self.inodes.get(ino) {
             if inode.link_unnamed(parent, name).await? {
-                let attr = inode.file().await?.attr();
-                return Ok(self
-                    .inodes
-                    .entry_reply(parent, name, attr)
-                    .without_attr_ttl());
+                let reply = self.inodes.open_entry_reply((parent, name), &inode).await?;
+                return Ok(reply.without_attr_ttl());
             }
-            inode
-                .commit(FileEvent::Sync, None, StalledCommit::Fail)
-                .await?;
+            inode.commit_for_new_name().await?;
         }
         let change = self.mount.client().link(ino, parent, name).boxed().await?;
         self.record_namespace_change(&change);
@@ -199,24 +189,22 @@ impl NamespaceEditor {
         Ok(())
     }
 
-    /// Commits the file under `name` if this mount has created or truncated it and other mounts do
-    /// not see that yet. The new name then never shows the old content.
+    /// Commits the data that this mount has accepted for the file under `name`. A program that
+    /// writes a temporary file and renames it then never publishes a part of it.
     async fn commit_before_move(&self, dir: InodeId, name: &[u8]) -> Result<(), Error> {
+        if !self.inodes.may_lack_data() {
+            return Ok(());
+        }
         let mut moved = self.inodes.uncommitted_file(dir, name).await?;
         if moved.is_none() {
-            let mut rewritten = self.inodes.all();
-            rewritten.retain(|inode| inode.is_being_rewritten());
-            if !rewritten.is_empty() {
-                let attr = self.mount.client().lookup(dir, name).boxed().await?;
-                moved = rewritten.into_iter().find(|inode| inode.ino() == attr.ino);
-            }
+            let attr = match self.mount.cache().lookup(dir, name) {
+                Some(Some(attr)) => attr,
+                _ => self.mount.client().lookup(dir, name).boxed().await?,
+            };
+            moved = self.inodes.get(attr.ino);
         }
         match moved {
-            Some(inode) => {
-                inode
-                    .commit(FileEvent::Sync, None, StalledCommit::Fail)
-                    .await
-            }
+            Some(inode) => inode.commit_for_new_name().await,
             None => Ok(()),
         }
     }

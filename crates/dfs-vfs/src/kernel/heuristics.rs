@@ -10,8 +10,6 @@
 //! | `retried_calls` | Is this request the kernel's retry after ESTALE? |
 //! | `rename_race` | Do these two lookups belong to a rename that another mount has just made? |
 //! | `directory_nodes` | Has the kernel failed to move the dentry of a directory? |
-//! | `size_correction` | Will the kernel accept the smaller size that a short read reveals? |
-//! | `fresh_readers` | Is a program in the middle of reading this file? |
 //! | `procfs` | Which system call is the caller in, was it killed, and what are its groups? |
 //!
 //! `path_walks` combines the first three behind one type.
@@ -20,9 +18,7 @@
 //! and what happens when it is wrong. Update that page when you add or change a guess.
 
 mod directory_nodes;
-pub(crate) mod fresh_readers;
 pub(crate) mod path_walks;
 pub(crate) mod procfs;
 mod rename_race;
 pub(crate) mod retried_calls;
-pub(crate) mod size_correction;

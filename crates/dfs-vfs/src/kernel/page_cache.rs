@@ -77,7 +77,7 @@ struct CachedFile {
     /// The data version of the pages; `None` if they may be stale or the file is open.
     data_version: Option<u64>,
     attr: Option<KernelAttr>,
-    /// The bounds of the kernel's size. While the file is open, its `OpenInode` has the current
+    /// The bounds of the kernel's size. While the file is open, its `FileView` has the current
     /// bounds.
     size: Option<SizeBounds>,
 }
@@ -91,7 +91,7 @@ impl PageCacheTracker {
     }
 
     /// Removes and returns the data version of the cached pages of a file that is being opened. Its
-    /// `OpenInode` tracks the pages from then on.
+    /// `FileView` tracks the pages from then on.
     pub(crate) fn take_version(&self, ino: InodeId) -> Option<u64> {
         self.0.lock().get_mut(&ino)?.data_version.take()
     }

@@ -1,12 +1,14 @@
 //! When the kernel keeps and drops the pages of a file.
 
+use std::time::Duration;
+
 use dfs_local_cluster::LocalCluster;
 use dfs_test_wait::{wait_until, wait_until_async};
 use dfs_types::lock::LockClass;
 use dfs_vfs::{CacheMode, WriteOffset};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
 
-use crate::harness::{Mount, PageNotification, ROOT_USER};
+use crate::harness::{Mount, PageNotification};
 
 async fn caching_of_next_open(mount: &Mount, name: &str) -> CacheMode {
     let file = mount.file(name, O_RDONLY).await;
@@ -110,21 +112,18 @@ async fn padded_page_is_dropped_before_the_size_is_extended() {
 }
 
 #[tokio::test]
-async fn pages_that_a_short_read_has_padded_are_invalidated() {
+async fn read_after_a_truncation_is_short_and_its_attributes_are_not_cached() {
     let cluster = LocalCluster::start().await;
     let a = Mount::new(&cluster).await;
     let b = Mount::unnotified(&cluster).await;
     let ino = a.put("f", "longer").await;
-    b.stat("f").await.unwrap();
+    let file = b.file("f", O_RDONLY).await;
+    b.getattr_of_handle(ino, file.handle).await.unwrap();
     a.put("f", "one").await;
-    let file = b.open_inode(ino, O_RDONLY).await.unwrap();
-    assert_eq!(b.kernel.notifications(), []);
-    let pieces = b.read_pages(file.handle, 0, 4096, ROOT_USER).await;
+    let reply = b.getattr_of_handle(ino, file.handle).await.unwrap();
+    assert_eq!((reply.attr.size, reply.ttl), (3, Duration::ZERO));
+    let pieces = b.read_pages(file.handle, 0, 4096).await;
     assert_eq!(pieces.unwrap().concat(), b"one");
-    wait_until("they are invalidated", || {
-        b.kernel.notifications() == [PageNotification::Invalidate(ino)]
-    })
-    .await;
 }
 
 #[tokio::test]

@@ -59,7 +59,7 @@ const ROUND_DELAY: Duration = Duration::from_millis(250);
 /// no longer extends the deadline of an upload.
 const EXTENDED_FAILURES_MAX: u32 = 8;
 
-/// Capacity of the channel that announces `ClusterTooSmall` refusals. A waiter that misses a
+/// Capacity of the channel that announces refusals. A waiter that misses a
 /// refusal gets it again in the upload's next round.
 const REFUSALS_MAX: usize = 256;
 
@@ -76,15 +76,15 @@ pub(crate) struct ChunkWriter {
     hash_pool: HashPool,
     /// The inode of each [`StalledUpload`].
     stalled: Mutex<Vec<InodeId>>,
-    /// Announces each round of an upload that has ended with `ClusterTooSmall`.
+    /// See [`Self::announce_refusal`].
     refusals: broadcast::Sender<(InodeId, RpcError)>,
 }
 
 /// Why a caller has stopped waiting for uploads or commits, which continue in the background.
 pub(crate) enum WaitError {
     DeadlineExpired,
-    /// An upload cannot succeed until an administrator acts.
-    ClusterTooSmall(RpcError),
+    /// The cluster is too small or full, which is unlikely to change before the deadline.
+    Refused(RpcError),
 }
 
 impl WaitError {
@@ -92,7 +92,7 @@ impl WaitError {
     pub(crate) fn to_error(&self, meta: &MetaClient, operation: String) -> Error {
         match self {
             Self::DeadlineExpired => meta.stalled(operation),
-            Self::ClusterTooSmall(cause) => Error::Stalled {
+            Self::Refused(cause) => Error::Stalled {
                 operation,
                 deadline: meta.options().deadline,
                 cause: cause.clone(),
@@ -153,6 +153,14 @@ impl ChunkWriter {
         self.meta.is_upload_queue_advancing() && !self.stalled.lock().contains(&ino)
     }
 
+    /// Tells the callers that wait for inode `ino` that the cluster has refused its upload or
+    /// commit, which is going to be retried.
+    pub(crate) fn announce_refusal(&self, ino: InodeId, error: &Error) {
+        let cause = RpcError::new(error.code(), error.to_string());
+        // Fails only if nobody waits.
+        drop(self.refusals.send((ino, cause)));
+    }
+
     /// See [`Client::stall_timeout`](crate::Client::stall_timeout).
     pub(crate) fn stall_timeout(&self, limit: Duration) -> StallTimeout<'_> {
         StallTimeout::new(&self.storage.traffic, limit, 2 * self.memory.usage().0)
@@ -169,7 +177,7 @@ impl ChunkWriter {
         &self,
         work: impl Future<Output = T>,
         is_advancing: impl Fn() -> bool,
-        depends_on: impl Fn(InodeId) -> bool,
+        depends_on: impl Fn(InodeId, ErrorCode) -> bool,
     ) -> Result<T, WaitError> {
         let mut work = std::pin::pin!(work);
         // Most writes never wait, and need no timer.
@@ -183,7 +191,7 @@ impl ChunkWriter {
             loop {
                 // The sender outlives this call, so the only error is that refusals were missed.
                 if let Ok((ino, cause)) = refusals.recv().await
-                    && depends_on(ino)
+                    && depends_on(ino, cause.code)
                     && !self.meta.waits_past_deadline()
                 {
                     return cause;
@@ -200,7 +208,7 @@ impl ChunkWriter {
                     Err(_) if is_advancing() || self.meta.waits_past_deadline() => {}
                     Err(_) => return Err(WaitError::DeadlineExpired),
                 },
-                cause = &mut refusal => return Err(WaitError::ClusterTooSmall(cause)),
+                cause = &mut refusal => return Err(WaitError::Refused(cause)),
             }
         }
     }
@@ -290,9 +298,7 @@ impl ChunkWriter {
                         tracing::warn!(%error, ino = %upload_id.ino(), "upload is stalled; retrying");
                     }
                     if is_refused {
-                        let cause = RpcError::new(error.code(), error.to_string());
-                        // Fails only if nobody waits.
-                        drop(self.refusals.send((upload_id.ino(), cause)));
+                        self.announce_refusal(upload_id.ino(), &error);
                     }
                     stalled
                         .get_or_insert_with(|| StalledUpload::new(&self.stalled, upload_id.ino()));

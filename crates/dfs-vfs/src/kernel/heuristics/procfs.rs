@@ -1,6 +1,6 @@
 //! Reads facts about a caller from `/proc`, because its FUSE request does not carry them: its
 //! supplementary groups, the system call that it is in, and whether it is closing a file because a
-//! signal has killed it. The last question is asked only for write-once files (rule F7 in
+//! signal has killed it. The last question is asked only for hidden files (rule F3 in
 //! `docs/semantics.md`).
 //!
 //! An exiting process still exists while its descriptors are flushed, and `/proc/PID/stat` shows
@@ -115,6 +115,15 @@ fn parse_path_call(line: &str) -> Option<LookupIntent> {
             _ => LookupIntent::Create,
         },
     )
+}
+
+/// Returns the process of the thread `pid`, or `pid` itself if the thread cannot be inspected.
+pub(crate) fn process_of(pid: u32) -> u32 {
+    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    String::from_utf8_lossy_owned(status)
+        .lines()
+        .find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
+        .unwrap_or(pid)
 }
 
 fn shows_kill(stat: &str) -> bool {

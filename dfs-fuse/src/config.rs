@@ -73,7 +73,7 @@ pub(crate) struct Args {
     /// Restrict access to the mounting user, even if that is root
     #[arg(long, env = "DFS_NO_ALLOW_OTHER", overrides_with = "allow_other")]
     no_allow_other: bool,
-    /// Let the kernel check permissions (always on for root and with --allow-other)
+    /// Has no effect: the kernel always checks permissions
     #[arg(long, env = "DFS_DEFAULT_PERMISSIONS")]
     default_permissions: bool,
     /// Keep flock and fcntl locks local to this mount
@@ -409,11 +409,6 @@ impl Args {
     /// Whether other users may access the mount.
     pub(crate) fn allows_other_users(&self, is_root: bool) -> bool {
         self.allow_other || is_root && !self.no_allow_other
-    }
-
-    /// Whether the kernel checks permissions.
-    pub(crate) fn checks_permissions(&self, is_root: bool) -> bool {
-        self.default_permissions || is_root || self.allow_other
     }
 }
 
@@ -820,25 +815,13 @@ mod tests {
 
     #[test]
     fn allow_other_is_default_only_for_root() {
-        let rights = |line: &str, is_root| {
-            let args = parse(line).expect(line);
-            (
-                args.allows_other_users(is_root),
-                args.checks_permissions(is_root),
-            )
-        };
-        assert_eq!(rights("a:1 /m", true), (true, true));
-        assert_eq!(rights("a:1 /m -o noallow_other", true), (false, true));
-        assert_eq!(
-            rights("a:1 /m -o noallow_other,allow_other", true),
-            (true, true)
-        );
-        assert_eq!(rights("a:1 /m", false), (false, false));
-        assert_eq!(rights("a:1 /m -o allow_other", false), (true, true));
-        assert_eq!(
-            rights("a:1 /m -o default_permissions", false),
-            (false, true)
-        );
+        let allows = |line: &str, is_root| parse(line).expect(line).allows_other_users(is_root);
+        assert!(allows("a:1 /m", true));
+        assert!(!allows("a:1 /m -o noallow_other", true));
+        assert!(allows("a:1 /m -o noallow_other,allow_other", true));
+        assert!(!allows("a:1 /m", false));
+        assert!(allows("a:1 /m -o allow_other", false));
+        assert!(!allows("a:1 /m -o default_permissions", false));
     }
 
     #[test]

@@ -12,6 +12,7 @@
 
 mod convert;
 mod dispatch;
+mod features;
 mod inflight;
 mod lazy_task;
 mod notify;
@@ -30,17 +31,17 @@ use std::{
 };
 
 use dfs_client::{LockRequest, MknodOptions, RenameFlags, Seek};
-use dfs_types::{FileKind, InodeId, SetAttr, lock::LockClass};
+use dfs_types::{InodeId, SetAttr, lock::LockClass};
 use dfs_vfs::{
     Caller, EntryReply, Error, FallocateMode, FileSystem, InodeNumbering, LockWait, OpenMode,
-    OpenReply, WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
+    OpenReply, SetIdDecision, WRITE_BYTES_MAX, WriteOffset, XattrSetMode,
 };
 use fuser::{
-    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
-    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner,
-    ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
-    ReplyXattr, Request, RequestId, SecurityContext, StatxMask, Whence, WriteFlags, XattrFlags,
+    CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr,
+    Request, RequestId, SecurityContext, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 use futures::FutureExt as _;
 
@@ -49,8 +50,9 @@ use self::{
     observer::{BytesCopied, BytesWritten, ObservedRequest},
     replies::stale_if_missing,
 };
-use crate::{config::Visibility, operation::Operation};
+use crate::operation::Operation;
 pub(crate) use dispatch::{Dispatcher, ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR};
+pub(crate) use features::wanted_features;
 pub(crate) use inflight::BlockedRequest;
 pub(crate) use notify::KernelNotifier;
 
@@ -79,15 +81,6 @@ pub(crate) enum LockScope {
     Local,
 }
 
-/// Whether the kernel checks permissions (`default_permissions`).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PermissionChecks {
-    /// The kernel enforces modes and ACLs.
-    Enforced,
-    /// Only the mounting user has access, and may do everything.
-    Skipped,
-}
-
 /// How the kernel reads through read-only handles.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadMode {
@@ -101,10 +94,9 @@ pub(crate) enum ReadMode {
 pub(crate) struct FuseAdapter {
     fs: Arc<FileSystem>,
     dispatcher: Arc<Dispatcher>,
-    lock_scope: LockScope,
-    permission_checks: PermissionChecks,
+    /// The features to request; after `init`, those in effect.
+    features: InitFlags,
     read_mode: ReadMode,
-    visibility: Visibility,
 }
 
 /// The lock operation that the lock type and the `sleep` flag of a request select.
@@ -119,18 +111,14 @@ fn lock_operation(lock_type: LockType, sleep: bool) -> Operation {
 impl FuseAdapter {
     pub(crate) fn new(
         dispatcher: Arc<Dispatcher>,
-        lock_scope: LockScope,
-        permission_checks: PermissionChecks,
+        features: InitFlags,
         read_mode: ReadMode,
-        visibility: Visibility,
     ) -> Self {
         Self {
             fs: Arc::clone(dispatcher.fs()),
             dispatcher,
-            lock_scope,
-            permission_checks,
+            features,
             read_mode,
-            visibility,
         }
     }
 
@@ -187,12 +175,13 @@ impl FuseAdapter {
         })
     }
 
-    /// The caller of a request that removes a name. Without permission checks it counts as root,
-    /// to whom the sticky bit does not apply.
-    fn remover(&self, req: &Request) -> Caller {
-        match self.permission_checks {
-            PermissionChecks::Enforced => convert::caller(req),
-            PermissionChecks::Skipped => Caller::default(),
+    /// Interprets a request's flag that asks to clear set-id bits. The kernel sets that flag only if
+    /// `feature` is in effect.
+    fn set_id_decision(&self, feature: InitFlags, must_clear: bool) -> SetIdDecision {
+        match (self.features.contains(feature), must_clear) {
+            (_, true) => SetIdDecision::Clear,
+            (true, false) => SetIdDecision::Keep,
+            (false, false) => SetIdDecision::Unknown,
         }
     }
 
@@ -270,59 +259,35 @@ impl FuseAdapter {
 
 impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // fuser requests these by default, but earlier releases did not, and a server can take over
-        // a mount only if it negotiates the same features. With ASYNC_DIO, the parts of one direct
-        // append could also arrive out of order.
-        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO | InitFlags::FUSE_SETXATTR_EXT);
-        // WRITEBACK_CACHE would hide write errors from applications. Without AUTO_INVAL_DATA and
-        // EXPLICIT_INVAL_DATA, the kernel drops cached pages by itself only when it sees a new
-        // size, so that a reader does not get the zeros behind the old end of the file.
-        for flag in [
-            InitFlags::FUSE_ATOMIC_O_TRUNC,
-            // The umask does not apply in a directory with a default ACL.
-            InitFlags::FUSE_DONT_MASK,
-            InitFlags::FUSE_EXPORT_SUPPORT,
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_CACHE_SYMLINKS,
-            InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
+        let offered = config.capabilities();
+        let unsupported = self.features.difference(offered);
+        tracing::debug!(?unsupported, "negotiating FUSE features");
+        for (feature, consequence) in [
+            (
+                InitFlags::FUSE_AUTO_INVAL_DATA,
+                "reads may return outdated data",
+            ),
+            (InitFlags::FUSE_POSIX_ACL, "ACLs are not enforced"),
+            (
+                InitFlags::FUSE_POSIX_LOCKS,
+                "record locks are local to this mount",
+            ),
+            (
+                InitFlags::FUSE_FLOCK_LOCKS,
+                "flock(2) is local to this mount",
+            ),
         ] {
-            if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "FUSE capability not supported by the kernel");
+            if unsupported.contains(feature) {
+                tracing::warn!(?feature, "the kernel lacks a FUSE feature: {consequence}");
             }
         }
-        // With this flag, the kernel asks for a file's attributes before a read unless its cached
-        // attributes are valid, and drops the cached pages if the file has changed. The leader
-        // makes this mount invalidate the attributes before another mount can commit. Without the
-        // flag, a read could come after that commit but before the pages are dropped, and return
-        // old data. An MPI job cannot prevent that by syncing: MPICH skips the sync on a rank that
-        // has not written.
-        if self.visibility == Visibility::Live
-            && config
-                .add_capabilities(InitFlags::FUSE_AUTO_INVAL_DATA)
-                .is_err()
-        {
-            tracing::warn!("the kernel may serve reads from before the commits of other mounts");
-        }
-        // This flag implies `default_permissions`. Without it, ACLs are stored but not enforced.
-        if self.permission_checks == PermissionChecks::Enforced
-            && config.add_capabilities(InitFlags::FUSE_POSIX_ACL).is_err()
-        {
-            tracing::warn!("the kernel does not enforce access control lists on this mount");
-        }
-        if self.lock_scope == LockScope::Cluster {
-            for flag in [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS] {
-                if config.add_capabilities(flag).is_err() {
-                    tracing::warn!(
-                        ?flag,
-                        "the kernel does not forward lock requests; locks are local to this \
-                         mount"
-                    );
-                }
-            }
-        }
+        self.features &= offered;
+        // fuser decodes requests according to the features that are requested here, so its own
+        // defaults must not add any.
+        config.remove_capabilities(InitFlags::all());
+        config
+            .add_capabilities(self.features)
+            .map_err(|refused| io::Error::other(format!("cannot request {refused:?}")))?;
         config
             .set_max_write(WRITE_BYTES_MAX)
             .expect("within fuser's limits");
@@ -421,7 +386,7 @@ impl Filesystem for FuseAdapter {
         ino: INodeNo,
         requested: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _kill_suid_gid: bool,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let size = requested.size;
@@ -433,7 +398,11 @@ impl Filesystem for FuseAdapter {
             mtime: requested.mtime.map(convert::set_time),
         };
         let fs = Arc::clone(&self.fs);
-        let caller = convert::caller(req);
+        let mut caller = convert::caller(req);
+        // With a change of owner the flag is always set, and says nothing about the caller.
+        if size.is_some() {
+            caller.set_id = self.set_id_decision(InitFlags::FUSE_HANDLE_KILLPRIV_V2, kill_suid_gid);
+        }
         let handle = fh.map(|fh| fh.0);
         self.dispatcher.run(
             self.begin(Operation::Setattr, ino, req).with_size(size),
@@ -522,7 +491,7 @@ impl Filesystem for FuseAdapter {
 
     fn unlink(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let request = self.begin(Operation::Unlink, parent, req).with_name(entry);
-        let caller = self.remover(req);
+        let caller = convert::caller(req);
         let fs = Arc::clone(&self.fs);
         let removed = name(entry);
         self.dispatcher.run(
@@ -536,7 +505,7 @@ impl Filesystem for FuseAdapter {
 
     fn rmdir(&self, req: &Request, parent: INodeNo, entry: &OsStr, reply: ReplyEmpty) {
         let request = self.begin(Operation::Rmdir, parent, req).with_name(entry);
-        let caller = self.remover(req);
+        let caller = convert::caller(req);
         let fs = Arc::clone(&self.fs);
         let removed = name(entry);
         self.dispatcher.run(
@@ -590,15 +559,14 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let from = name(entry);
         let to = name(newname);
-        let caller = self.remover(req);
-        let Caller { uid, gid, .. } = convert::caller(req);
+        let caller = convert::caller(req);
         let work = async move {
             let flags = RenameFlags {
                 no_replace: flags.contains(fuser::RenameFlags::RENAME_NOREPLACE),
                 exchange: flags.contains(fuser::RenameFlags::RENAME_EXCHANGE),
                 whiteout: flags
                     .contains(fuser::RenameFlags::RENAME_WHITEOUT)
-                    .then_some((uid, gid)),
+                    .then_some((caller.uid, caller.gid)),
             };
             fs.rename(
                 (fs.inode(parent.0), &from),
@@ -648,12 +616,15 @@ impl Filesystem for FuseAdapter {
         req: &Request,
         ino: INodeNo,
         flags: OpenFlags,
-        _kill_suid_gid: bool,
+        kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
         let fs = Arc::clone(&self.fs);
         let mode = OpenMode::from_flags(flags.0);
-        let caller = convert::caller(req);
+        let caller = Caller {
+            set_id: self.set_id_decision(InitFlags::FUSE_HANDLE_KILLPRIV_V2, kill_suid_gid),
+            ..convert::caller(req)
+        };
         // Check the access mode although `direct_io` requires a read-only mount, because a remount
         // can make the mount writable.
         let is_read_only = flags.0 & libc::O_ACCMODE == libc::O_RDONLY;
@@ -686,7 +657,7 @@ impl Filesystem for FuseAdapter {
         mode: Mode,
         umask: Mode,
         flags: OpenFlags,
-        _kill_suid_gid: bool,
+        kill_suid_gid: bool,
         _owner: Owner,
         _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
@@ -695,7 +666,10 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         let entry = name(entry);
         let open = OpenMode::from_flags(flags.0);
-        let caller = convert::creator(req, umask);
+        let caller = Caller {
+            set_id: self.set_id_decision(InitFlags::FUSE_HANDLE_KILLPRIV_V2, kill_suid_gid),
+            ..convert::creator(req, umask)
+        };
         self.run_create(
             request,
             async move {
@@ -823,6 +797,10 @@ impl Filesystem for FuseAdapter {
         let data = data.to_vec();
         let work = async move {
             if clears_set_id {
+                let caller = Caller {
+                    set_id: SetIdDecision::Clear,
+                    ..caller
+                };
                 fs.clear_set_id(fs.inode(ino.0), caller).await?;
             }
             fs.write(fh.0, position, &data).await?;
@@ -1099,8 +1077,6 @@ impl Filesystem for FuseAdapter {
         );
     }
 
-    // The kernel sends this request only to virtiofs and fuseblk servers, unless FUSE_HAS_SYNCFS is
-    // negotiated, which `init` does not do.
     fn syncfs(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
@@ -1114,7 +1090,7 @@ impl Filesystem for FuseAdapter {
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run(
             self.begin(Operation::Statfs, ino, req),
-            async move { Ok(fs.statfs(fs.inode(ino.0)).await) },
+            async move { fs.statfs(fs.inode(ino.0)).await },
             |outcome| match outcome {
                 Ok(space) => convert::reply_statfs(&space, reply),
                 Err(errno) => reply.error(errno),
@@ -1130,7 +1106,7 @@ impl Filesystem for FuseAdapter {
         value: &[u8],
         flags: XattrFlags,
         _position: u32,
-        _kill_sgid: bool,
+        kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let request = self.begin(Operation::Setxattr, ino, req).with_xattr(key);
@@ -1141,7 +1117,11 @@ impl Filesystem for FuseAdapter {
             create: flags.contains(XattrFlags::XATTR_CREATE),
             replace: flags.contains(XattrFlags::XATTR_REPLACE),
         };
-        let caller = convert::caller(req);
+        let feature = InitFlags::FUSE_POSIX_ACL | InitFlags::FUSE_SETXATTR_EXT;
+        let caller = Caller {
+            set_id: self.set_id_decision(feature, kill_sgid),
+            ..convert::caller(req)
+        };
         let work = async move {
             fs.setxattr(fs.inode(ino.0), &key, &value, mode, caller)
                 .await
@@ -1180,28 +1160,6 @@ impl Filesystem for FuseAdapter {
         let caller = convert::caller(req);
         let work = async move { fs.removexattr(fs.inode(ino.0), &key, caller).await };
         let work = self.changing(&[(ino, None)], work);
-        self.dispatcher
-            .run(request, work, replies::empty_for_inode(reply));
-    }
-
-    fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        let request = self.begin(Operation::Access, ino, req);
-        // With default_permissions (implied by allow_other) the kernel checks permissions and never
-        // sends this request. Otherwise the caller is the mounting user, who may do everything
-        // except execute a file that has no execute bit.
-        if !mask.contains(AccessFlags::X_OK) {
-            return replies::empty(reply)(self.dispatcher.run_ungated(request, || Ok(())));
-        }
-        let fs = Arc::clone(&self.fs);
-        let work = async move {
-            let attr = fs.getattr(fs.inode(ino.0)).await?.attr;
-            let may_execute = attr.kind != FileKind::File || attr.mode & 0o111 != 0;
-            if may_execute {
-                Ok(())
-            } else {
-                Err(Error::NotExecutable)
-            }
-        };
         self.dispatcher
             .run(request, work, replies::empty_for_inode(reply));
     }

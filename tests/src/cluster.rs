@@ -10,8 +10,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer};
-use dfs_types::credential::{AccessScope, Role};
+use dfs_client::{Client, Options};
+use dfs_rpc::security::{CERTIFICATE_LIFETIME_DEFAULT, CertificateIssuer, Credentials};
+use dfs_types::{
+    InodeId, SetAttr,
+    credential::{AccessScope, Role},
+};
+use rustix::process::{getegid, geteuid};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -193,6 +198,7 @@ impl Builder {
             mounts: 0,
             expected: self.expected.clone(),
             finished: false,
+            owns_root_directory: false,
             meta_flags: self.meta_flags.clone(),
             site,
             disks: BTreeMap::new(),
@@ -261,6 +267,7 @@ pub struct Cluster {
     mounts: usize,
     expected: ExpectedLogs,
     finished: bool,
+    owns_root_directory: bool,
     meta_flags: Vec<(String, String)>,
     site: Site,
     disks: BTreeMap<String, Disk>,
@@ -624,6 +631,34 @@ impl Cluster {
         self.wait_for_status("all nodes are up", |status| {
             let mut members = status["meta"]["members"].as_array().into_iter().flatten();
             alive(status) == storages && members.all(|member| member["reachable"] == true)
+        })?;
+        if !geteuid().is_root() && !self.owns_root_directory {
+            self.take_root_directory()?;
+            self.owns_root_directory = true;
+        }
+        Ok(())
+    }
+
+    /// Gives the root directory to the user who runs the test, because mounts check modes.
+    fn take_root_directory(&self) -> Result<()> {
+        let credentials = Credentials::load(&self.credentials_file("admin"))?;
+        let options = Options::new(self.metas.clone(), credentials);
+        let change = SetAttr {
+            uid: Some(geteuid().as_raw()),
+            gid: Some(getegid().as_raw()),
+            ..SetAttr::default()
+        };
+        let take = async {
+            let client = Client::connect(options).await?;
+            let outcome = client.setattr(InodeId::ROOT, change).await;
+            client.close().await;
+            outcome?;
+            Ok(())
+        };
+        // The caller may itself run on a runtime.
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| tokio::runtime::Runtime::new()?.block_on(take));
+            thread.join().expect("the client does not panic")
         })
     }
 

@@ -95,6 +95,10 @@ pub struct ClientView {
     /// `stalled` or `dropped` if changes that the client has logged under `write_behind` do not
     /// reach the cluster; otherwise `null`.
     pub log_problem: Option<&'static str>,
+    /// Whether the client has accepted data whose commit makes no progress.
+    pub commits_stalled: bool,
+    /// Whether the client is a mount that lacks kernel features until it is mounted again.
+    pub needs_remount: bool,
 }
 
 /// All client sessions at one time.
@@ -131,6 +135,8 @@ impl TryFrom<v1::ListClientsResponse> for ClientList {
                     v1::LogHealth::Stalled => Some("stalled"),
                     v1::LogHealth::Dropped => Some("dropped"),
                 },
+                commits_stalled: client.commits_stalled,
+                needs_remount: client.needs_remount,
                 credential: client.credential.try_into()?,
                 description: client.description,
                 address: Some(client.address).filter(|address| !address.is_empty()),

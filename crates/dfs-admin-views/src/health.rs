@@ -10,8 +10,8 @@ mod tests;
 use std::{cmp::Reverse, fmt};
 
 use dfs_proto::v1::{
-    AdminState, ClusterStatusResponse, DiskReport, LogHealth, MetaMember, MetaStatusResponse,
-    MisplacedChunks, NodeObjection, NodeState, NodeStatus, ScrubState,
+    AdminState, ClientStatus, ClusterStatusResponse, DiskReport, LogHealth, MetaMember,
+    MetaStatusResponse, MisplacedChunks, NodeObjection, NodeState, NodeStatus, ScrubState,
 };
 use dfs_types::{credential::Credential, disk_report::FileSystemUsage};
 use serde::Serialize;
@@ -194,6 +194,10 @@ pub enum CheckCode {
     WriteBehindStalled,
     /// A mount with `write_behind` has dropped changes that it had accepted.
     WriteBehindFailed,
+    /// A client has accepted data whose commit makes no progress.
+    CommitsStalled,
+    /// A mount was upgraded in place, and lacks kernel features that only a new mount can request.
+    RemountNeeded,
     /// A credential has as many sessions as it may have.
     SessionLimitReached,
     /// The leader's lease table has been too small for many clients for a long time.
@@ -270,6 +274,8 @@ impl CheckCode {
             | Self::RepositoryUnverified
             | Self::WriteBehindStalled
             | Self::WriteBehindFailed
+            | Self::CommitsStalled
+            | Self::RemountNeeded
             | Self::SessionLimitReached
             | Self::LeaseLimitReached
             | Self::ConnectionLimitReached
@@ -1080,19 +1086,6 @@ fn check_repositories(checks: &mut CheckList, status: &ClusterStatusResponse) {
 
 fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
     for client in &status.unhealthy_clients {
-        let (code, problem, next_step) = match client.log_health() {
-            LogHealth::Ok => continue,
-            LogHealth::Stalled => (
-                CheckCode::WriteBehindStalled,
-                "cannot deliver its logged changes, so other clients do not see them",
-                "check that its host is running and reaches the storage nodes, and that neither the cluster nor its quota is full",
-            ),
-            LogHealth::Dropped => (
-                CheckCode::WriteBehindFailed,
-                "has dropped logged changes, and accepts no further ones",
-                "see `dfsctl mount status` on its host, restore its files with `dfsctl trash`, and run `sync MOUNTPOINT` there",
-            ),
-        };
         let object = format!("session {}", client.session_id);
         // A client can put anything into its description, so the message also names the credential,
         // which the client cannot forge.
@@ -1100,9 +1093,44 @@ fn check_clients(checks: &mut CheckList, status: &ClusterStatusResponse) {
             Some(Ok(credential)) => credential.to_string(),
             Some(Err(_)) | None => "an unknown client".to_owned(),
         };
-        let message = format!("{object} of {owner} ({:?}) {problem}", client.description);
-        checks.add(code, &object, message, next_step);
+        for (code, problem, next_step) in client_problems(client) {
+            let message = format!("{object} of {owner} ({:?}) {problem}", client.description);
+            checks.add(code, &object, message, next_step);
+        }
     }
+}
+
+/// Returns the code, the description and the next step of each problem that a client has.
+fn client_problems(client: &ClientStatus) -> Vec<(CheckCode, &'static str, &'static str)> {
+    let mut problems = Vec::new();
+    match client.log_health() {
+        LogHealth::Ok => {}
+        LogHealth::Stalled => problems.push((
+            CheckCode::WriteBehindStalled,
+            "cannot deliver its logged changes, so other clients do not see them",
+            "check that its host is running and reaches the storage nodes, and that neither the cluster nor its quota is full",
+        )),
+        LogHealth::Dropped => problems.push((
+            CheckCode::WriteBehindFailed,
+            "has dropped logged changes, and accepts no further ones",
+            "see `dfsctl mount status` on its host, restore its files with `dfsctl trash`, and run `sync MOUNTPOINT` there",
+        )),
+    }
+    if client.commits_stalled {
+        problems.push((
+            CheckCode::CommitsStalled,
+            "cannot commit data that it has accepted, and has it only in memory",
+            "keep it running; check that its host reaches the storage nodes, and that the cluster is not full",
+        ));
+    }
+    if client.needs_remount {
+        problems.push((
+            CheckCode::RemountNeeded,
+            "was upgraded in place, and lacks kernel features that only a new mount can request",
+            "unmount it and mount it again; until then it may ignore modes or read outdated data, depending on the features that its log names",
+        ));
+    }
+    problems
 }
 
 fn check_session_limits(checks: &mut CheckList, status: &ClusterStatusResponse) {

@@ -441,6 +441,13 @@ impl Client {
         }))
     }
 
+    /// Makes the cluster's health checks say that the mount which this client serves must be
+    /// mounted again.
+    pub fn report_remount_needed(&self) {
+        self.meta().health().set_needs_remount();
+        self.meta().sessions().renew_now();
+    }
+
     /// Returns the file lock API.
     #[must_use]
     pub fn locks(&self) -> &LockClient {

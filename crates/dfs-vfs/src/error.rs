@@ -47,9 +47,6 @@ pub enum Error {
     /// EBADF: the handle is read-only.
     #[error("the handle is not open for writing")]
     NotWritable,
-    /// EACCES: the file has no execute bit.
-    #[error("the file has no execute permission")]
-    NotExecutable,
     /// EACCES: the mode of a file that another mount is creating denies the access.
     #[error("another mount is creating this file with a mode that denies the access")]
     AccessDenied,
@@ -128,7 +125,7 @@ impl Error {
             Self::AclTooLarge => libc::E2BIG,
             Self::Unsupported(_) => libc::EOPNOTSUPP,
             Self::BadHandle(_) | Self::NotWritable => libc::EBADF,
-            Self::NotExecutable | Self::AccessDenied => libc::EACCES,
+            Self::AccessDenied => libc::EACCES,
             Self::AlreadyExists => libc::EEXIST,
             Self::WriteOnce | Self::ReadOnlyXattr => libc::EPERM,
             Self::ReadOnlySnapshot => libc::EROFS,

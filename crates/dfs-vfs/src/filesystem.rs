@@ -348,8 +348,12 @@ impl FileSystem {
     }
 
     /// Returns the space and inodes that are available at `ino`, which a quota may limit. If the
-    /// cluster does not respond promptly, returns the last known values of the mount's root.
-    pub async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
+    /// cluster does not respond promptly, returns the last known values of the inode's subvolume.
+    ///
+    /// # Errors
+    /// No values are known for that subvolume, and the cluster is unreachable. Never fails for the
+    /// mount's root.
+    pub async fn statfs(&self, ino: InodeId) -> Result<FileSystemSpace, Error> {
         self.attributes.statfs(ino).await
     }
 

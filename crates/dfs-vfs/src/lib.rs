@@ -69,7 +69,8 @@ pub use crate::{
     takeover::{CheckpointEntry, CheckpointLog},
     types::{
         AttrReply, CacheMode, Caller, CommitStats, EntryReply, FallocateMode, FileSystemSpace,
-        LockOwnerKey, MountOptions, OpenMode, OpenReply, Visibility, WRITE_BYTES_MAX, WriteOffset,
+        LockOwnerKey, MountOptions, OpenMode, OpenReply, SetIdDecision, Visibility,
+        WRITE_BYTES_MAX, WriteOffset,
     },
     xattr::{XattrSetMode, is_stored_xattr},
 };

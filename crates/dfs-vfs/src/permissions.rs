@@ -18,7 +18,7 @@ use dfs_types::{
 use crate::{
     error::Error,
     kernel::heuristics::procfs,
-    types::{Caller, OpenMode},
+    types::{Caller, OpenMode, SetIdDecision},
 };
 
 /// Whether the permissions of an inode grant `mode` to `caller`, whatever its supplementary groups
@@ -41,23 +41,29 @@ pub(crate) fn may_open(attr: &Attr, mode: OpenMode, caller: Caller) -> bool {
 
 /// Whether an inode loses its set-group-id bit when `caller` sets its access ACL.
 ///
-/// The bit is kept for members of the inode's group. Unlike the other rules, this one reads the
-/// caller's supplementary groups from `/proc`. Shared directories typically have the bit and belong
-/// to a supplementary group of their users, so assuming that the caller is not a member would clear
-/// the bit too often.
+/// The bit is kept for members of the inode's group. If the kernel has not decided that, this rule,
+/// unlike the others, reads the caller's supplementary groups from `/proc`. Shared directories
+/// typically have the bit and belong to a supplementary group of their users, so assuming that the
+/// caller is not a member would clear the bit too often.
 pub(crate) fn acl_clears_set_group_id(attr: &Attr, caller: Caller) -> bool {
     attr.mode & libc::S_ISGID != 0
-        && caller.uid != 0
-        && caller.gid != attr.gid
-        && !procfs::has_supplementary_group(caller.pid, attr.gid)
+        && match caller.set_id {
+            SetIdDecision::Keep => false,
+            SetIdDecision::Clear => true,
+            SetIdDecision::Unknown => {
+                caller.uid != 0
+                    && caller.gid != attr.gid
+                    && !procfs::has_supplementary_group(caller.pid, attr.gid)
+            }
+        }
 }
 
 /// The mode of an inode after `caller` has modified it or changed its owner; `None` if it stays the
-/// same. As on ext4, a set-group-id bit without group execute permission survives if the caller is
-/// root or in the group.
+/// same. As on ext4, a set-group-id bit without group execute permission survives if the caller has
+/// `CAP_FSETID` or is in the group.
 pub(crate) fn mode_without_set_id(attr: &Attr, caller: Caller) -> Option<u32> {
     let mut mode = attr.mode & !libc::S_ISUID;
-    if attr.mode & libc::S_IXGRP != 0 || (caller.uid != 0 && caller.gid != attr.gid) {
+    if attr.mode & libc::S_IXGRP != 0 || (!caller.keeps_set_id() && caller.gid != attr.gid) {
         mode &= !libc::S_ISGID;
     }
     (attr.kind != FileKind::Directory && mode != attr.mode).then_some(mode)

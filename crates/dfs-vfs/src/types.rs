@@ -67,6 +67,33 @@ pub struct Caller {
     pub pid: u32,
     /// File mode creation mask. Known only for requests that create an inode.
     pub umask: u32,
+    /// What the kernel has decided about the set-id bits of the file that the request changes.
+    pub set_id: SetIdDecision,
+}
+
+impl Caller {
+    /// Whether the caller has `CAP_FSETID`, so that a file which it modifies keeps its set-id bits.
+    pub(crate) fn keeps_set_id(self) -> bool {
+        match self.set_id {
+            SetIdDecision::Unknown => self.uid == 0,
+            SetIdDecision::Keep => true,
+            SetIdDecision::Clear => false,
+        }
+    }
+}
+
+/// Whether a request clears set-id bits. That depends on the caller's capabilities and groups, which
+/// only the kernel knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum SetIdDecision {
+    /// The request has no flag for this, or the mount has not negotiated the flag. Root is then
+    /// assumed to have `CAP_FSETID`, and other users to lack it.
+    #[default]
+    Unknown,
+    /// The bits stay.
+    Keep,
+    /// The bits are cleared.
+    Clear,
 }
 
 /// The flags of open(2).

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dfs_types::{Attr, FileKind, SetTime, Timestamp, layout::FILE_BLOCK_BYTES, lock::LockMode};
-use dfs_vfs::{CacheMode, Caller, FileSystem, FileSystemSpace, OpenReply};
+use dfs_vfs::{CacheMode, Caller, FileSystem, FileSystemSpace, OpenReply, SetIdDecision};
 use fuser::{
     FileAttr, FileType, FopenFlags, INodeNo, LockType, Mode, ReplyStatfs, Request, StatxAttr,
     TimeOrNow,
@@ -20,6 +20,7 @@ pub(super) fn caller(req: &Request) -> Caller {
         gid: req.gid().unwrap_or(u32::MAX),
         pid: req.pid(),
         umask: 0,
+        set_id: SetIdDecision::Unknown,
     }
 }
 

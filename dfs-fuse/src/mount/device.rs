@@ -79,14 +79,11 @@ fn mount(request: &MountRequest, device: &File) -> io::Result<()> {
     // The root is a directory, whatever the mount point is. Its other mode bits come from the
     // cluster.
     let mut data = format!(
-        "fd={},rootmode=40000,user_id={uid},group_id={gid}",
+        "fd={},rootmode=40000,user_id={uid},group_id={gid},default_permissions",
         device.as_raw_fd()
     );
     if request.allow_other {
         data.push_str(",allow_other");
-    }
-    if request.default_permissions {
-        data.push_str(",default_permissions");
     }
     for option in &request.selinux_options {
         data.push(',');

@@ -16,7 +16,6 @@ pub(crate) struct MountRequest {
     pub(crate) source: String,
     pub(crate) read_only: bool,
     pub(crate) allow_other: bool,
-    pub(crate) default_permissions: bool,
     pub(crate) flags: MountFlags,
     /// Options such as `context="..."`, which the kernel passes to SELinux.
     pub(crate) selinux_options: Vec<String>,
@@ -30,7 +29,6 @@ impl MountRequest {
             source: args.explicit_source().unwrap_or_default().to_owned(),
             read_only: args.read_only,
             allow_other: args.allows_other_users(is_root()),
-            default_permissions: args.checks_permissions(is_root()),
             flags: args.mount_flags,
             selinux_options: args.selinux_options.clone(),
         }
@@ -66,12 +64,12 @@ impl MountRequest {
         let mut options = vec![
             format!("fsname={}", self.source.replace(',', "\\,")),
             "subtype=dfs".to_owned(),
+            "default_permissions".to_owned(),
         ];
         let flags = self.flags;
         for (is_set, name) in [
             (self.read_only, "ro"),
             (self.allow_other, "allow_other"),
-            (self.default_permissions, "default_permissions"),
             (flags.no_exec, "noexec"),
             (flags.no_atime, "noatime"),
             (flags.sync, "sync"),
@@ -98,7 +96,6 @@ mod tests {
             source: "a:1,b:2".into(),
             read_only: true,
             allow_other: false,
-            default_permissions: true,
             flags: MountFlags {
                 dev: Some(true),
                 suid: Some(true),
@@ -111,7 +108,7 @@ mod tests {
     #[test]
     fn options_for_fusermount_escape_commas() {
         let text = request().option_text().expect("good");
-        assert_eq!(text, "fsname=a:1\\,b:2,subtype=dfs,ro,default_permissions");
+        assert_eq!(text, "fsname=a:1\\,b:2,subtype=dfs,default_permissions,ro");
     }
 
     #[test]

@@ -16,11 +16,12 @@ use dfs_mount_control::protocol as mount_control;
 use dfs_os::record_file::{InheritedRecords, RecordFile};
 use dfs_types::{ErrorCode, FileKind, InodeId};
 use dfs_vfs::{CheckpointLog, FileSystem, MountOptions};
+use fuser::InitFlags;
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
 use super::{
     device::{self, ServerState, detach, device_of, raise_background_limit, set_read_ahead},
-    request::{MountRequest, is_root},
+    request::MountRequest,
     sessions,
     shutdown::ShutdownSignals,
     target::MountTarget,
@@ -30,8 +31,8 @@ use crate::{
     channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
     config::{Args, OutagePolicy, Visibility},
     fuse::{
-        Dispatcher, FuseAdapter, KernelNotifier, LockScope, PermissionChecks, ReadMode,
-        ReplayPolicy, RequestPolicy, TRANSFER_TIME_FACTOR,
+        Dispatcher, FuseAdapter, KernelNotifier, LockScope, ReadMode, ReplayPolicy, RequestPolicy,
+        TRANSFER_TIME_FACTOR, wanted_features,
     },
     host, metrics,
     status::{self, ServerInfo, StatusSocket},
@@ -157,7 +158,7 @@ impl<'a> MountStarter<'a> {
         let fs = self.file_system(root, checkpoint.clone());
         fs.prime_statfs_cache().await;
         let dispatcher = self.dispatcher(&fs, ReplayPolicy::IdempotentOnly);
-        let adapter = self.adapter(&dispatcher);
+        let adapter = self.adapter(&dispatcher, self.wanted_features());
         let request = MountRequest {
             source: target.source,
             read_only: target.read_only || root.is_snapshot(),
@@ -257,7 +258,9 @@ impl<'a> MountStarter<'a> {
             ReplayPolicy::IdempotentOnly
         };
         let dispatcher = self.dispatcher(&fs, replay);
-        let adapter = self.adapter(&dispatcher);
+        let wanted = self.wanted_features() & sessions::offered_features(&mount_info.init);
+        let negotiated = sessions::negotiated_features(&mount_info.init_reply);
+        let adapter = self.adapter(&dispatcher, wanted & negotiated);
         let (session, init_reply) = sessions::start(adapter, &connection, &mount_info.init)?;
         sessions::check_init_reply(&mount_info.init_reply, &init_reply)?;
         // This must precede the first read from the device. The kernel resends every request that
@@ -288,6 +291,14 @@ impl<'a> MountStarter<'a> {
             .await
             .context("the cache invalidation thread panicked")?;
         tracing::info!(mountpoint = %self.mountpoint.display(), generation = mount_info.generation + 1, "took over the mount");
+        let missing = wanted.difference(negotiated);
+        if !missing.is_empty() {
+            tracing::warn!(
+                ?missing,
+                "the mount was created without some FUSE features; unmount, and mount again"
+            );
+            self.dfs.report_remount_needed();
+        }
         let info = ServerInfo {
             supervisor: self.supervisor.cloned(),
             predecessors: mount_info.generation,
@@ -326,29 +337,21 @@ impl<'a> MountStarter<'a> {
         Arc::new(Dispatcher::new(Arc::clone(fs), self.dfs.clone(), policy))
     }
 
-    fn adapter(&self, dispatcher: &Arc<Dispatcher>) -> FuseAdapter {
-        let lock_scope = if self.args.local_locks {
+    fn wanted_features(&self) -> InitFlags {
+        wanted_features(if self.args.local_locks {
             LockScope::Local
         } else {
             LockScope::Cluster
-        };
-        let permission_checks = if self.args.checks_permissions(is_root()) {
-            PermissionChecks::Enforced
-        } else {
-            PermissionChecks::Skipped
-        };
+        })
+    }
+
+    fn adapter(&self, dispatcher: &Arc<Dispatcher>, features: InitFlags) -> FuseAdapter {
         let read_mode = if self.args.direct_io {
             ReadMode::Direct
         } else {
             ReadMode::Buffered
         };
-        FuseAdapter::new(
-            Arc::clone(dispatcher),
-            lock_scope,
-            permission_checks,
-            read_mode,
-            self.args.visibility,
-        )
+        FuseAdapter::new(Arc::clone(dispatcher), features, read_mode)
     }
 
     /// Opens the status socket and, if configured, the metrics endpoint. The mount works without

@@ -4,8 +4,8 @@
 //! fuser starts a session by reading and answering FUSE_INIT, but the kernel sends that request
 //! only once per mount. The session therefore starts on a socket, through which this module replays
 //! the request and captures the reply. The FUSE device then replaces the socket. The first server
-//! forwards the reply to the kernel. Later servers must produce the same reply, because the
-//! negotiated features remain in effect.
+//! forwards the reply to the kernel. What it has negotiated remains in effect, so later servers
+//! request no other features, and must arrive at the same reply.
 
 use std::{
     fs::File,
@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use fuser::{Config, Session, SessionACL};
+use fuser::{Config, InitFlags, Session, SessionACL};
 
 use crate::{channel::seqpacket_pair, fuse::FuseAdapter};
 
@@ -24,20 +24,12 @@ const READ_MIN: usize = 8192;
 /// Minimum number of threads that read requests. With two, a reader and a writer do not wait for
 /// each other's memory copies.
 const REQUEST_THREADS_MIN: usize = 2;
-/// Offset of `struct fuse_init_in`, which contains `flags` and `flags2`, in a FUSE_INIT request.
-const INIT_OFFSET: usize = 40;
-/// `FUSE_INIT_EXT`, bit 30 of `flags`: `flags2` exists.
-const INIT_EXT: u32 = 1 << 30;
-/// `FUSE_HAS_RESEND`, which Linux sets since 6.9. It is bit 39 of all flags, and therefore bit 7 of
-/// `flags2`.
-const HAS_RESEND: u32 = 1 << 7;
-/// Position of the minor protocol version in the reply to FUSE_INIT.
+/// Positions of `flags` and `flags2` in a FUSE_INIT request, including its header.
+const REQUEST_FLAGS: [usize; 2] = [52, 56];
+/// Their positions in the reply.
+const REPLY_FLAGS: [usize; 2] = [28, 48];
+/// Position of the minor protocol version in the reply.
 const REPLY_MINOR_VERSION: Range<usize> = 20..24;
-/// The minor protocol version that every release announces to the kernel. fuser announces the
-/// newest one that it knows, so an update of fuser would change the reply, and no release could
-/// take over the mounts of another. Newer features do not need a higher number, because they are
-/// negotiated with flags.
-const MINOR_VERSION: u32 = 44;
 
 /// Reads the FUSE_INIT request of a new mount.
 pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
@@ -55,14 +47,34 @@ pub(super) fn read_init(device: &OwnedFd) -> io::Result<Vec<u8>> {
     }
 }
 
+fn features_at(message: &[u8], [low, high]: [usize; 2]) -> InitFlags {
+    let low = InitFlags::from_bits_retain(word_at(message, low));
+    if low.contains(InitFlags::FUSE_INIT_EXT) {
+        low | InitFlags::from_bits_retain(word_at(message, high) << 32)
+    } else {
+        low
+    }
+}
+
+/// Returns the 32-bit field at `offset`; 0 if the message ends before it.
+fn word_at(message: &[u8], offset: usize) -> u64 {
+    let word = message.get(offset..).and_then(<[u8]>::first_chunk);
+    word.map_or(0, |word| u32::from_ne_bytes(*word).into())
+}
+
+/// The features that the kernel offers in its FUSE_INIT request.
+pub(super) fn offered_features(init: &[u8]) -> InitFlags {
+    features_at(init, REQUEST_FLAGS)
+}
+
+/// The features that a reply to FUSE_INIT has put into effect.
+pub(super) fn negotiated_features(init_reply: &[u8]) -> InitFlags {
+    features_at(init_reply, REPLY_FLAGS)
+}
+
 /// Whether the kernel can resend requests that a dead server had read. Takeover requires this.
 pub(super) fn can_resend(init: &[u8]) -> bool {
-    let word = |at: usize| {
-        init.get(at..at + 4).map_or(0, |word| {
-            u32::from_ne_bytes(word.try_into().expect("4 bytes"))
-        })
-    };
-    word(INIT_OFFSET + 12) & INIT_EXT != 0 && word(INIT_OFFSET + 16) & HAS_RESEND != 0
+    offered_features(init).contains(InitFlags::FUSE_HAS_RESEND)
 }
 
 /// Starts a session on `device` by replaying the FUSE_INIT request `init`. Also returns the
@@ -90,10 +102,6 @@ pub(super) fn start(
         .read(&mut init_reply)
         .context("cannot read the reply to FUSE_INIT")?;
     init_reply.truncate(length);
-    init_reply
-        .get_mut(REPLY_MINOR_VERSION)
-        .context("the reply to FUSE_INIT has no protocol version")?
-        .copy_from_slice(&MINOR_VERSION.to_ne_bytes());
     // SAFETY: `session_fd` is the session's own descriptor, and the session keeps it. Only the file
     // behind the descriptor is replaced, and no thread reads from it yet.
     if unsafe { libc::dup3(device.as_raw_fd(), session_fd, libc::O_CLOEXEC) } == -1 {
@@ -111,12 +119,16 @@ pub(super) fn send_init_reply(device: &OwnedFd, init_reply: &[u8]) -> anyhow::Re
         .context("the FUSE handshake failed")
 }
 
-/// Checks that this server negotiates the same FUSE features as the one that created the mount.
+/// Checks that this server supports all that the one which created the mount has negotiated.
+///
+/// The minor protocol version may differ. fuser announces the newest one that it knows, but every
+/// change of the protocol since 7.23 is negotiated with a flag.
 pub(super) fn check_init_reply(first: &[u8], ours: &[u8]) -> anyhow::Result<()> {
-    if first != ours {
+    let Range { start, end } = REPLY_MINOR_VERSION;
+    if first.get(..start) != ours.get(..start) || first.get(end..) != ours.get(end..) {
         bail!(
-            "this version of mount.dfs negotiates different FUSE features than the one that \
-             created the mount: unmount, and mount again"
+            "this version of mount.dfs does not support the FUSE features with which the mount \
+             was created: unmount, and mount again"
         );
     }
     Ok(())
@@ -138,22 +150,41 @@ pub(crate) fn is_connected(device: &OwnedFd) -> bool {
 mod tests {
     use super::*;
 
+    fn message(positions: [usize; 2], features: InitFlags) -> Vec<u8> {
+        let mut message = vec![0; 80];
+        for (at, shift) in positions.into_iter().zip([0, 32]) {
+            let word = u32::try_from((features.bits() >> shift) & 0xffff_ffff).expect("32 bits");
+            message[at..at + 4].copy_from_slice(&word.to_ne_bytes());
+        }
+        message
+    }
+
     #[test]
     fn resend_support_is_detected() {
-        let mut init = vec![0; 104];
-        assert!(!can_resend(&init));
-        init[INIT_OFFSET + 16..INIT_OFFSET + 20].copy_from_slice(&HAS_RESEND.to_ne_bytes());
-        assert!(!can_resend(&init), "an old kernel has no flags2");
-        init[INIT_OFFSET + 12..INIT_OFFSET + 16].copy_from_slice(&INIT_EXT.to_ne_bytes());
-        assert!(can_resend(&init));
+        let offers = |features| can_resend(&message(REQUEST_FLAGS, features));
+        assert!(offers(
+            InitFlags::FUSE_HAS_RESEND | InitFlags::FUSE_INIT_EXT
+        ));
+        assert!(!offers(InitFlags::FUSE_INIT_EXT));
+        assert!(
+            !offers(InitFlags::FUSE_HAS_RESEND),
+            "an old kernel has no flags2"
+        );
         assert!(!can_resend(&[]));
     }
 
     #[test]
-    fn different_init_reply_is_rejected() {
-        assert!(check_init_reply(&[1, 2], &[1, 2]).is_ok());
+    fn init_replies_may_differ_only_in_the_minor_version() {
+        let ours = message(REPLY_FLAGS, InitFlags::FUSE_POSIX_ACL);
+        let mut first = ours.clone();
+        first[REPLY_MINOR_VERSION].copy_from_slice(&44_u32.to_ne_bytes());
+        assert!(check_init_reply(&first, &ours).is_ok());
+        let first = message(
+            REPLY_FLAGS,
+            InitFlags::FUSE_POSIX_ACL | InitFlags::FUSE_WRITEBACK_CACHE,
+        );
         assert!(
-            check_init_reply(&[1, 2], &[1, 3])
+            check_init_reply(&first, &ours)
                 .is_err_and(|error| error.to_string().contains("mount again"))
         );
     }

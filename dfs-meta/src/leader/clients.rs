@@ -2,6 +2,7 @@
 //! reservations and space grants that a session holds.
 
 pub(crate) mod exclusive_mode;
+pub(crate) mod health;
 pub(crate) mod leases;
 pub(crate) mod locks;
 pub mod reservations;

@@ -14,6 +14,7 @@ pub(crate) const CALLER: Caller = Caller {
     gid: 0,
     pid: 0,
     umask: 0,
+    set_id: dfs_vfs::SetIdDecision::Unknown,
 };
 /// No file of the workload is larger, in bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 8 << 20;

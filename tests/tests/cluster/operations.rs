@@ -219,6 +219,7 @@ fn as_root() -> Result<()> {
         &rmdir::invalid_removals_fail,
         &setattr::change_by_user_outside_the_group_clears_set_group_id,
         &setattr::requires_owner_or_root,
+        &setattr::cap_fsetid_decides_whether_set_id_bits_survive,
         &setxattr::invalid_arguments_fail,
         &symlink::invalid_creations_fail,
         &symlink::owner_mode_size_and_target,

@@ -316,6 +316,14 @@ fn every_check_fails_for_its_condition_and_names_the_object() {
             r.status.unhealthy_clients = vec![v1::ClientStatus::default()];
             r.status.unhealthy_clients[0].set_log_health(v1::LogHealth::Dropped);
         }),
+        (Code::CommitsStalled, "session 0", |r| {
+            r.status.unhealthy_clients = vec![v1::ClientStatus::default()];
+            r.status.unhealthy_clients[0].commits_stalled = true;
+        }),
+        (Code::RemountNeeded, "session 0", |r| {
+            r.status.unhealthy_clients = vec![v1::ClientStatus::default()];
+            r.status.unhealthy_clients[0].needs_remount = true;
+        }),
         (Code::TransferOverdue, "/data", |r| {
             let mut target = v1::MirrorTarget::default();
             target.progress.get_or_insert_default().interval_s = 60;

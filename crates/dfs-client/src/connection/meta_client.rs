@@ -55,6 +55,7 @@ use crate::{
     base::tasks::run_to_completion,
     cancellation,
     state::{
+        health::ClientHealth,
         log_progress::LogProgress,
         metadata_cache::LeaseCache,
         session::{ClusterInfo, SavedSession, Session, SessionTracker},
@@ -165,6 +166,7 @@ pub(crate) struct MetaClient {
     sessions: SessionTracker,
     cache: MetadataCache,
     log: LogProgress,
+    health: ClientHealth,
     /// Held while a session is opened.
     open_lock: tokio::sync::Mutex<()>,
     clock: Arc<ClusterClock>,
@@ -215,6 +217,7 @@ impl MetaClient {
             sessions: SessionTracker::new(saved),
             cache: MetadataCache::new(options.memory_bytes / CACHE_MEMORY_DIVISOR),
             log: LogProgress::default(),
+            health: ClientHealth::default(),
             open_lock: tokio::sync::Mutex::default(),
             clock: Arc::default(),
             options,
@@ -261,6 +264,10 @@ impl MetaClient {
 
     pub(crate) fn log(&self) -> &LogProgress {
         &self.log
+    }
+
+    pub(crate) fn health(&self) -> &ClientHealth {
+        &self.health
     }
 
     /// Waits until the changes that are logged now have been applied or have failed.

@@ -189,6 +189,8 @@ impl SessionRenewer {
                 reservations,
                 local_reservations,
                 log_health: meta.log().health().into(),
+                commits_stalled: meta.health().has_stalled_commits(),
+                needs_remount: meta.health().needs_remount(),
                 space: Some(space.to_wire()),
             }
         };

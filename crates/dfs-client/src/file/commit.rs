@@ -64,7 +64,7 @@ pub(crate) async fn commit_files(
     }
     let commit = async {
         let batch = CommitBatch::lock(context, distinct, &index_by_serial).await;
-        run_to_completion(context.meta().tasks(), batch.commit(mode)).await
+        run_to_completion(context.meta().tasks(), batch.commit_and_report_stalls(mode)).await
     };
     let results = match mode {
         CommitMode::Foreground | CommitMode::BetweenAppends => {
@@ -120,8 +120,26 @@ impl CommitBatch {
         }
     }
 
+    /// Runs [`Self::commit`]. Its caller may have timed out long ago, so the cluster's health
+    /// checks are told while the commit has made no progress for a whole deadline.
+    async fn commit_and_report_stalls(self, mode: CommitMode) -> Vec<Result<CommitOutcome, Error>> {
+        let meta = self.context.meta();
+        let mut commit = std::pin::pin!(self.commit(mode));
+        let mut stall = None;
+        loop {
+            let mut timeout = self.context.writer().stall_timeout(meta.options().deadline);
+            match timeout.wait(&mut commit).await {
+                Ok(results) => return results,
+                Err(_) if self.files.iter().any(ClusterFile::is_commit_advancing) => stall = None,
+                Err(_) => {
+                    stall.get_or_insert_with(|| meta.health().record_stalled_commit());
+                }
+            }
+        }
+    }
+
     /// Returns a result for each file.
-    async fn commit(self, mode: CommitMode) -> Vec<Result<CommitOutcome, Error>> {
+    async fn commit(&self, mode: CommitMode) -> Vec<Result<CommitOutcome, Error>> {
         let files = &self.files;
         let uploaded: Vec<_> = stream::iter(files.clone())
             .map(|file| upload_changes(file, mode))

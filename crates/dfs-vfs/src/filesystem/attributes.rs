@@ -23,7 +23,7 @@ use crate::{
     },
     kernel::{heuristics::procfs, page_cache::PAGE_BYTES},
     permissions,
-    statfs::{RootAttr, StatfsCache},
+    statfs::{FetchedAttr, StatfsCache},
     takeover::{CheckpointEntry, CheckpointLog},
     types::{AttrReply, Caller, FileSystemSpace, placeholder_attr},
 };
@@ -47,7 +47,7 @@ impl InodeAttributes {
         log: CheckpointLog,
     ) -> Self {
         Self {
-            statfs_cache: StatfsCache::new(log),
+            statfs_cache: StatfsCache::new(mount.options().root, log),
             mount,
             inodes,
             dirs,
@@ -64,25 +64,12 @@ impl InodeAttributes {
         {
             return refresh::getattr(&inode).await;
         }
-        let is_root = ino == self.mount.options().root;
         if let Some(cached) = self.mount.cache().attr(ino) {
-            if is_root {
-                self.statfs_cache.set_root(&cached.value);
-            }
+            self.statfs_cache.update_attr(&cached.value);
             return Ok(self.inodes.attr_reply(cached.value));
         }
-        if is_root {
-            return self.getattr_root().await;
-        }
-        match self
-            .mount
-            .client()
-            .getattr(ino)
-            .boxed()
-            .await
-            .map_err(Error::from)
-        {
-            Ok(attr) => Ok(self.inodes.attr_reply(attr)),
+        match self.fetch_attr(ino).await {
+            Ok(reply) => Ok(reply),
             Err(error) if error.is_not_found() && self.dirs.contains(ino) => Ok(AttrReply {
                 attr: Attr {
                     nlink: 0,
@@ -110,37 +97,44 @@ impl InodeAttributes {
         self.getattr(ino).await
     }
 
-    async fn getattr_root(&self) -> Result<AttrReply, Error> {
-        let root = self.mount.options().root;
-        Ok(
-            match self
-                .statfs_cache
-                .getattr(self.mount.client(), root)
-                .boxed()
-                .await?
-            {
-                RootAttr::Fresh(attr) => self.inodes.attr_reply(attr),
-                RootAttr::Cached(attr) => AttrReply {
-                    attr,
-                    ttl: Duration::ZERO,
-                },
+    async fn fetch_attr(&self, ino: InodeId) -> Result<AttrReply, Error> {
+        let fetch = self.statfs_cache.getattr(self.mount.client(), ino);
+        Ok(match fetch.boxed().await? {
+            FetchedAttr::Fresh(attr) => self.inodes.attr_reply(attr),
+            FetchedAttr::Cached(attr) => AttrReply {
+                attr,
+                ttl: Duration::ZERO,
             },
-        )
+        })
     }
 
-    pub(super) async fn statfs(&self, ino: InodeId) -> FileSystemSpace {
-        let root = self.mount.options().root;
+    pub(super) async fn statfs(&self, ino: InodeId) -> Result<FileSystemSpace, Error> {
+        let client = self.mount.client();
+        if ino == self.mount.options().root {
+            return Ok(self.statfs_cache.statfs_root(client).boxed().await);
+        }
+        // The attributes name the subvolume. They are usually cached, because df(1) calls stat(2)
+        // first.
+        let attr = match self.inodes.get(ino).and_then(|inode| inode.known_attr()) {
+            Some(attr) => attr,
+            None => match self.getattr(ino).await {
+                Ok(reply) => reply.attr,
+                Err(error) if error.is_not_found() => placeholder_attr(ino),
+                Err(error) => return Err(error),
+            },
+        };
         // The cluster does not know a file before its first commit, so ask about its directory
         // instead.
         let dir = self.inodes.uncommitted_names().directory_of(ino);
         self.statfs_cache
-            .statfs(self.mount.client(), dir.unwrap_or(ino), root)
+            .statfs(client, dir.unwrap_or(ino), attr)
             .boxed()
             .await
     }
 
     pub(super) async fn prime_statfs_cache(&self) {
-        let _ = tokio::join!(self.getattr_root(), self.statfs(self.mount.options().root));
+        let root = self.mount.options().root;
+        let _ = tokio::join!(self.fetch_attr(root), self.statfs(root));
     }
 
     pub(super) fn io_block_bytes(&self, attr: &Attr) -> u32 {
@@ -240,15 +234,15 @@ impl InodeAttributes {
         Ok(())
     }
 
-    /// Begins a truncation, fallocate(2) or clone. The kernel does not say whether such a request
-    /// must clear the set-id bits, so they are cleared unless the caller is root.
+    /// Begins a truncation, fallocate(2) or clone, which clears the set-id bits unless the caller
+    /// has `CAP_FSETID`.
     pub(super) async fn begin_unprivileged_write<'a>(
         &self,
         inode: &'a Arc<OpenInode>,
         handle: Option<u64>,
         caller: Caller,
     ) -> Result<ContentChange<'a>, Error> {
-        if caller.uid != 0 {
+        if !caller.keeps_set_id() {
             self.clear_set_id(inode.ino(), caller).await?;
         }
         inode.begin_write(handle).await

@@ -192,7 +192,7 @@ impl FileIo {
         size: u64,
         caller: Caller,
     ) -> Result<(), Error> {
-        if caller.uid != 0 {
+        if !caller.keeps_set_id() {
             self.attributes.clear_set_id(inode.ino(), caller).await?;
         }
         let change = LayoutChange::Truncate(size);
@@ -224,7 +224,7 @@ impl FileIo {
             FallocateMode::Punch => &[hole],
             FallocateMode::Zero => &[hole, LayoutChange::Extend(end)],
         };
-        if caller.uid != 0 {
+        if !caller.keeps_set_id() {
             self.attributes.clear_set_id(open.inode().ino(), caller).await?;
         }
         open.inode().change_layout(Some(handle), changes).await?;

@@ -289,7 +289,7 @@ impl FileOpener {
         if mode.truncates() && !mode.writes() && self.files.is_executing(inode.ino()) {
             return Err(Error::TextBusy);
         }
-        if mode.truncates() && origin == Origin::Unchanged && caller.uid != 0 {
+        if mode.truncates() && origin == Origin::Unchanged && !caller.keeps_set_id() {
             self.attributes.clear_set_id(inode.ino(), caller).await?;
         }
         let is_new = origin == Origin::Emptied;

@@ -147,7 +147,10 @@ impl FileSynchronizer {
     pub(super) async fn syncfs(&self) -> Result<(), Error> {
         self.mount.client().drain_log().await?;
         commit_files(self.inodes.dirty()).await?;
-        self.fsyncdir(self.mount.options().root).await
+        // The kernel also sends this request for sync(2), which ignores errors. So a loss is
+        // reported, but stays unacknowledged until an fsync(2).
+        self.inodes.deferred().peek_error()?;
+        Ok(self.mount.client().check_log()?)
     }
 
     pub(super) async fn commit_all(&self) -> Result<(), Error> {

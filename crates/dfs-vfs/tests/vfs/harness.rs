@@ -15,7 +15,7 @@ use dfs_types::{
 };
 use dfs_vfs::{
     CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait, MountOptions,
-    OpenMode, WriteOffset,
+    OpenMode, SetIdDecision, WriteOffset,
 };
 use parking_lot::Mutex;
 
@@ -26,12 +26,14 @@ pub(crate) const ROOT_USER: Caller = Caller {
     // Above the largest id that Linux assigns, so `/proc` says nothing about this thread.
     pid: 1 << 30,
     umask: 0,
+    set_id: SetIdDecision::Unknown,
 };
 pub(crate) const NOBODY: Caller = Caller {
     uid: 65_534,
     gid: 65_534,
     pid: 0,
     umask: 0,
+    set_id: SetIdDecision::Unknown,
 };
 /// The client deadline of tests that wait for it to expire.
 pub(crate) const SHORT_DEADLINE: Duration = Duration::from_secs(3);

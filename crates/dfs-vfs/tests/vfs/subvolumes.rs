@@ -131,7 +131,7 @@ async fn write_fails_if_an_open_file_has_the_rest_of_the_quota() {
     mount.unlink(root, b"b", ROOT_USER).await.unwrap();
     first.close().await.unwrap();
     assert_eq!(mount.list(root).await, ["a"]);
-    let space = mount.statfs(root).await;
+    let space = mount.statfs(root).await.unwrap();
     assert_eq!((space.total_bytes, space.available_bytes), (4, 1));
     assert_eq!((space.total_inodes, space.free_inodes), (10, 8));
 

@@ -101,6 +101,8 @@ async fn crash_with_logged_changes_fails_the_next_fsync() {
     old.put("first", "gets the exclusive lease").await;
     old.put("f", "lost").await;
     let new = successor(&cluster, &records, options, Exit::Crash).await;
+    // sync(2) sends this request too, and ignores its result. It must not acknowledge the loss.
+    assert_eq!(errno(new.syncfs().await), EIO);
     assert_eq!(errno(new.fsyncdir(ROOT).await), EIO);
     new.fsyncdir(ROOT).await.unwrap();
 }

@@ -322,6 +322,7 @@ async fn random_change(mount: &Mount, top: InodeId, mut rng: Rng) -> Result<(), 
         gid: rng.below(3) as u32,
         umask: 0o022,
         pid: 0,
+        ..Caller::default()
     };
     let mut name = || ["a", "b", "c", "d"][rng.below(4) as usize].as_bytes();
     let [first, second, from, to] = [name(), name(), name(), name()];

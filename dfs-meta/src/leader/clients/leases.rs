@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use crate::leader::{LeaderError, term::LeaderTerm};
+use crate::leader::{LeaderError, clients::health::ClientHealth, term::LeaderTerm};
 
 /// A client's long poll, which acknowledges recalls, renews its lease term, and waits for further
 /// recalls.
@@ -56,8 +56,8 @@ struct LeaseManagerState {
     table: LeaseTable,
     /// Wakes the long poll of each holder that has one.
     polls: BTreeMap<HolderId, Weak<Notify>>,
-    /// What each session has last reported about its write-behind log.
-    log_health: BTreeMap<SessionId, LogHealth>,
+    /// What each session has last reported about itself.
+    health: BTreeMap<SessionId, ClientHealth>,
 }
 
 /// The leases of all clients.
@@ -124,7 +124,7 @@ impl LeaseManager {
             state: Mutex::new(LeaseManagerState {
                 table,
                 polls: BTreeMap::new(),
-                log_health: BTreeMap::new(),
+                health: BTreeMap::new(),
             }),
             acknowledged: Notify::new(),
         });
@@ -510,31 +510,29 @@ impl LeaseManager {
         self.term.read_local(|metadata| {
             let has_session = |id| metadata.cluster().session(id).is_some();
             state.table.tick(has_session, now);
-            state.log_health.retain(|id, _| has_session(*id));
+            state.health.retain(|id, _| has_session(*id));
         });
         state.polls.retain(|_, poll| poll.strong_count() > 0);
     }
 
-    pub(crate) fn record_log_health(&self, session: SessionId, health: LogHealth) {
-        self.state.lock().log_health.insert(session, health);
+    pub(crate) fn record_health(&self, session: SessionId, health: ClientHealth) {
+        self.state.lock().health.insert(session, health);
     }
 
-    /// Returns what `session` has reported about its write-behind log. A frozen client reports
-    /// nothing, so the log also counts as stalled if a recall of the session's exclusive leases has
+    /// Returns what `session` has reported about itself. A frozen client reports nothing, so its
+    /// write-behind log also counts as stalled if a recall of the session's exclusive leases has
     /// timed out and is still unanswered.
-    pub(crate) fn log_health(&self, session: &dfs_fsm::SessionRecord) -> LogHealth {
+    pub(crate) fn health(&self, session: &dfs_fsm::SessionRecord) -> ClientHealth {
         let locked = self.lock();
-        let LeaseManagerState {
-            table, log_health, ..
-        } = &*locked.state;
-        match log_health.get(&session.id).copied().unwrap_or_default() {
-            LogHealth::Ok
-                if session.writes_behind && table.is_handover_overdue(session.id, locked.now) =>
-            {
-                LogHealth::Stalled
-            }
-            reported => reported,
+        let LeaseManagerState { table, health, .. } = &*locked.state;
+        let mut health = health.get(&session.id).copied().unwrap_or_default();
+        if health.log == LogHealth::Ok
+            && session.writes_behind
+            && table.is_handover_overdue(session.id, locked.now)
+        {
+            health.log = LogHealth::Stalled;
         }
+        health
     }
 
     /// Whether any client caches names of the directory `dir`.

@@ -164,11 +164,20 @@ async fn cluster_status(service: &MetaService) -> Result<v1::ClusterStatusRespon
             crate::service::subvolumes::management::subvolume_to_wire(&leader, &state, subvolume)
         })
         .collect();
-    let unhealthy_sessions = state
-        .cluster()
-        .sessions()
-        .iter()
-        .filter(|session| leader.leases().log_health(session) != v1::LogHealth::Ok)
+    let mut undelivered = Vec::new();
+    let mut outdated = Vec::new();
+    for session in state.cluster().sessions().iter() {
+        let health = leader.leases().health(session);
+        if health.has_undelivered_changes() {
+            undelivered.push(session);
+        } else if health.needs_remount {
+            outdated.push(session);
+        }
+    }
+    // After an upgrade, every mount may need a remount. That must not hide data at risk.
+    let unhealthy_sessions = undelivered
+        .into_iter()
+        .chain(outdated)
         .take(UNHEALTHY_CLIENTS_MAX);
     Ok(v1::ClusterStatusResponse {
         unhealthy_clients: crate::service::security::management::clients_to_wire(

@@ -16,6 +16,7 @@ use dfs_types::{
 
 use super::{logged_changes, space};
 use crate::{
+    leader::clients::health::ClientHealth,
     leader::clients::{locks::LockReport, sessions::table::PinReport, space::SpaceRequest},
     service::{
         MetaService, invalid,
@@ -167,7 +168,16 @@ async fn renew(
         unpins: convert::pins(request.unpins.as_ref())?,
         age: std::time::Duration::from_millis(request.age_ms.into()),
     };
-    let log_health = request.log_health();
+    // A client is not believed about changes that its credential cannot make.
+    let health = ClientHealth {
+        log: if logged_changes::may_have_log(caller.credential()) {
+            request.log_health()
+        } else {
+            v1::LogHealth::Ok
+        },
+        commits_stalled: request.commits_stalled && !caller.credential().scope.read_only,
+        needs_remount: request.needs_remount,
+    };
     let locks = request
         .locks
         .iter()
@@ -179,9 +189,7 @@ async fn renew(
     };
     access::verify_session(service, caller, session).await?;
     leader.security().record_session_address(session, caller);
-    if logged_changes::may_have_log(caller.credential()) {
-        leader.leases().record_log_health(session, log_health);
-    }
+    leader.leases().record_health(session, health);
     let mut reservations: Vec<NameReservation> =
         request.reservations.into_iter().map(Into::into).collect();
     let mut local_inodes = Vec::new();

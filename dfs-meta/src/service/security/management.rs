@@ -320,6 +320,7 @@ pub(crate) fn clients_to_wire<'a>(
     let clients = sessions.map(|session| {
         let address = leader.security().session_address(session.id);
         let leases = leader.leases().holder_stats(session.id);
+        let health = leader.leases().health(session);
         v1::ClientStatus {
             session_id: session.id.0,
             description: session.description.clone(),
@@ -333,7 +334,9 @@ pub(crate) fn clients_to_wire<'a>(
             recalls: leases.recalls,
             delay_ms: crate::service::clients::session::millis(leases.delay),
             last_delayed_session: leases.last_delayed.map_or(0, |session| session.0),
-            log_health: leader.leases().log_health(session).into(),
+            log_health: health.log.into(),
+            commits_stalled: health.commits_stalled,
+            needs_remount: health.needs_remount,
         }
     });
     clients.collect()

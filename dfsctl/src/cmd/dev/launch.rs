@@ -82,6 +82,9 @@ impl Launcher<'_> {
         // for the leftovers of a failed start and delete it.
         if matches!(group, [ProcessName::Storage(_), ..]) {
             self.cluster.mark_served()?;
+            if self.has_quorum() {
+                self.probe.take_root_directory()?;
+            }
         }
         if group == [ProcessName::S3] && self.has_quorum() {
             self.probe.create_access_key(&self.cluster.access_key()?)?;

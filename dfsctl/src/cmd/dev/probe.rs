@@ -9,9 +9,10 @@ use dfs_client::{Client, Options};
 use dfs_proto::v1::{self, NodeState};
 use dfs_rpc::security::PrivateKey;
 use dfs_types::{
-    ErrorCode,
+    ErrorCode, InodeId, SetAttr,
     credential::{AccessScope, Role},
 };
+use rustix::process::{getegid, geteuid};
 use tokio::time::timeout;
 
 use super::{
@@ -23,9 +24,10 @@ use crate::context::Context;
 /// Timeout of a request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A client for readiness probes. It opens no session.
+/// A client for readiness probes, which open no session, and for the setup of a cluster.
 pub(super) struct ReadinessProbe<'a> {
     context: &'a Context,
+    options: Options,
     admin: AdminClient,
 }
 
@@ -38,8 +40,12 @@ impl<'a> ReadinessProbe<'a> {
             description: "dfsctl dev".into(),
             ..Options::new(cluster.spec().meta_addresses(), credentials)
         };
-        let admin = AdminClient::new(&context.block_on(Client::connect_lazy(options))?);
-        Ok(Self { context, admin })
+        let admin = AdminClient::new(&context.block_on(Client::connect_lazy(options.clone()))?);
+        Ok(Self {
+            context,
+            options,
+            admin,
+        })
     }
 
     /// The name of the metadata leader, if one responds.
@@ -84,6 +90,29 @@ impl<'a> ReadinessProbe<'a> {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Gives the cluster's root directory to the calling user, if root owns it. Mounts check modes,
+    /// so an ordinary user could otherwise create nothing in their own cluster.
+    pub(super) fn take_root_directory(&self) -> Result<(), CliError> {
+        if geteuid().is_root() {
+            return Ok(());
+        }
+        let change = SetAttr {
+            uid: Some(geteuid().as_raw()),
+            gid: Some(getegid().as_raw()),
+            ..SetAttr::default()
+        };
+        self.context.block_on(async {
+            let client = Client::connect_lazy(self.options.clone()).await?;
+            let outcome = match client.getattr(InodeId::ROOT).await {
+                Ok(root) if root.uid == 0 => client.setattr(InodeId::ROOT, change).await,
+                other => other,
+            };
+            client.close().await;
+            outcome?;
+            Ok(())
+        })
     }
 
     /// Returns `None` if the request fails or takes too long.

@@ -68,9 +68,18 @@ fn list(out: Output, list: &ClientList) -> Result<(), CliError> {
             Some(session) => format!("{} ms, last session {session}", client.delay_ms),
             None => "-".to_owned(),
         })
-        .left("CLIENT", |client| match client.log_problem {
-            Some(problem) => format!("{} [changes {problem}]", escape(&client.description)),
-            None => escape(&client.description).to_string(),
+        .left("CLIENT", |client| {
+            let mut text = escape(&client.description).to_string();
+            if let Some(problem) = client.log_problem {
+                text = format!("{text} [changes {problem}]");
+            }
+            if client.commits_stalled {
+                text.push_str(" [commits stalled]");
+            }
+            if client.needs_remount {
+                text.push_str(" [needs a remount]");
+            }
+            text
         });
     out.print(&list.clients, &table.lines())
 }

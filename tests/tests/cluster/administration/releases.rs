@@ -638,6 +638,11 @@ fn upgrade_everything(
         let server = mount.server()?;
         mount.upgrade()?;
         ensure!(mount.server()? != server);
+        // The layout of this request depends on what the previous release has negotiated.
+        set_xattr(mount.path(), "user.upgraded", b"yes")?;
+        let mut value = [0; 8];
+        let length = rustix::fs::getxattr(mount.path(), "user.upgraded", &mut value[..])?;
+        ensure!(&value[..length] == b"yes");
         wait_for_load().context("after the upgrade of a mount")?;
     }
     Ok(())
@@ -646,6 +651,7 @@ fn upgrade_everything(
 #[test]
 fn rolling_upgrade_under_load_causes_no_error() -> Result<()> {
     let mut cluster = Cluster::builder()
+        .expect_log("created without some FUSE features")
         .metas(3)
         .meta_flag("--chunk-size", "256K")
         .meta_flag("--snapshot-threshold", "100")

@@ -285,6 +285,68 @@ fn df_ls_of_the_parent_and_umount_never_hang() -> Result<()> {
     cluster.finish([])
 }
 
+/// An open directory stands for a bind mount: both reach the directory without a lookup.
+#[test]
+fn df_of_a_quota_keeps_its_figures_without_a_leader() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    for dir in ["/seen", "/unseen"] {
+        cluster.dfsctl_ok(&["mkdir", dir])?;
+        cluster.dfsctl_ok(&["quota", "set", dir, "--bytes", "64M"])?;
+    }
+    let mount = cluster.mount_with(&format!("timeout={}s,attr_timeout=none", TIMEOUT.as_secs()))?;
+    files::write(&mount.join("seen/f"), &files::noise(1, 1 << 20))?;
+    let seen = fs::File::open(mount.join("seen"))?;
+    let file = fs::File::open(mount.join("seen/f"))?;
+    let unseen = fs::File::open(mount.join("unseen"))?;
+    let figures = |file: &fs::File| {
+        let stats = rustix::fs::fstatvfs(file).map_err(std::io::Error::from)?;
+        std::io::Result::Ok([stats.f_blocks, stats.f_bavail].map(|blocks| blocks * stats.f_frsize))
+    };
+    ensure!(figures(&seen)? == [64 << 20, 63 << 20]);
+
+    signal(&mut cluster, "meta", libc::SIGSTOP)?;
+    ensure!(seen.metadata()?.is_dir());
+    ensure!(figures(&seen)? == [64 << 20, 63 << 20]);
+    ensure!(figures(&file)? == [64 << 20, 63 << 20]);
+    ensure!(files::errno(figures(&unseen)) == libc::EIO);
+    signal(&mut cluster, "meta", libc::SIGCONT)?;
+    cluster.wait_alive(3)?;
+    drop((seen, file, unseen));
+    cluster.finish([mount])
+}
+
+#[test]
+fn health_names_a_mount_while_its_commit_is_stalled() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount_with(&format!("timeout={}s", TIMEOUT.as_secs()))?;
+    let path = mount.path().display().to_string();
+    let is_named = |cluster: &Cluster| {
+        cluster.status().map(|status| {
+            let mut checks = status["checks"].as_array().into_iter().flatten();
+            checks.any(|check| {
+                check["code"] == "COMMITS_STALLED" && check["message"].to_string().contains(&path)
+            })
+        })
+    };
+    // Another process has the file open. Every program that this one starts would close an
+    // inherited descriptor, and wait for the commit.
+    let script = "exec 3>$D/f; sync $D/f | printf accepted >&3; exec sleep 600";
+    let mut writer = GatedProcess::start("write", script, mount.path())?;
+    signal(&mut cluster, "storage", libc::SIGSTOP)?;
+    writeln!(writer.child.stdin.as_mut().context("piped")?)?;
+    wait::until("health names the mount", || {
+        is_named(&cluster).unwrap_or(false)
+    })?;
+    signal(&mut cluster, "storage", libc::SIGCONT)?;
+    wait::until("the data is committed", || {
+        !is_named(&cluster).unwrap_or(true)
+    })?;
+    ensure!(cluster.dfsctl_ok(&["cat", "/f"])? == "accepted");
+    writer.child.kill()?;
+    writer.child.wait()?;
+    cluster.finish([mount])
+}
+
 /// The node has not been detected as hanging yet, and the timeout is shorter than a single attempt
 /// may take.
 #[test]

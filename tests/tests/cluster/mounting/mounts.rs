@@ -231,7 +231,7 @@ impl Drop for FuseDeviceAccess {
 }
 
 #[test]
-fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
+fn a_mount_by_an_ordinary_user_is_private_and_checks_modes() -> Result<()> {
     require::mount_takeover()?;
     require::root()?;
     let cluster = Cluster::builder().start()?;
@@ -287,6 +287,22 @@ fn a_mount_by_an_ordinary_user_is_private() -> Result<()> {
         ],
     )?;
     ensure!(rejected.code != 0, "{rejected:?}");
+    let shell = |script: &str| {
+        let script = format!("cd {} && {script}", text(&mount_point));
+        as_user(1, 1, "sh", &["-c", &script])
+    };
+    let protected =
+        shell("mkdir raw && seq 9 | tee raw/a raw/b && chmod -R a-w raw && chmod 0 raw/b")?;
+    ensure!(protected.code == 0, "{protected:?}");
+    for script in [
+        "echo x >raw/a",
+        "cp /etc/passwd raw/a",
+        "test -w raw/a",
+        "rm -f raw/a",
+        "cat raw/b",
+    ] {
+        ensure!(shell(script)?.code != 0, "the modes allow `{script}`");
+    }
     // The file descriptor provided by fusermount3 also works for the next process.
     ensure!(as_user(1, 1, "touch", &[text(&mount_point.join("f"))])?.code == 0);
     let pid = |line: &str| {

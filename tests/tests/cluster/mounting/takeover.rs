@@ -809,6 +809,44 @@ fn takeover_survives_invalid_config_and_missing_log_directory() -> Result<()> {
     cluster.finish([])
 }
 
+/// Without `local_locks` a server wants two more FUSE features, as a later release might.
+#[test]
+fn upgrade_keeps_the_negotiated_features_and_health_asks_for_a_remount() -> Result<()> {
+    let cluster = Cluster::builder()
+        .expect_log("created without some FUSE features")
+        .start()?;
+    let config = cluster.dir().join("mount.toml");
+    let options = format!("config={}", config.display());
+    fs::write(&config, "local_locks = true")?;
+    let mount = DaemonMount::start(&cluster, "m", &options)?;
+    files::write(&mount.join("f"), b"x")?;
+    mount.upgrade()?;
+    ensure!(!fs::read_to_string(mount.log())?.contains("mount again"));
+
+    fs::write(&config, "")?;
+    mount.upgrade()?;
+    ensure!(fs::read(mount.join("f"))? == b"x");
+    let is_named = || {
+        let status = cluster.status().unwrap_or_default();
+        let mut checks = status["checks"].as_array().into_iter().flatten();
+        checks.any(|check| {
+            let path = mount.path().display().to_string();
+            check["code"] == "REMOUNT_NEEDED" && check["message"].to_string().contains(&path)
+        })
+    };
+    wait::until("health names the mount", is_named)?;
+    mount.unmount()?;
+
+    let mount = DaemonMount::start(&cluster, "m", &options)?;
+    wait::until("health is good again", || {
+        cluster
+            .status()
+            .is_ok_and(|status| !status.to_string().contains("REMOUNT_NEEDED"))
+    })?;
+    mount.unmount()?;
+    cluster.finish([])
+}
+
 /// Duplicates the descriptors with which a process serves its mount. They keep the connection to
 /// the kernel after its death, like threads of it that hang in the kernel.
 fn hold_connection(server: u32) -> Result<Vec<OwnedFd>> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::Case;
+use dfs_tests::{Case, files, require};
 use rustix::{
     fs::{
         AtFlags, CWD, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, ftruncate, stat,
@@ -176,6 +176,31 @@ pub(super) fn change_by_user_outside_the_group_clears_set_group_id(case: &mut Ca
         let output = as_other_user(script, &path)?;
         ensure!(output.status.success(), "{output:?}");
         ensure!(fs::metadata(&path)?.mode() & 0o7777 == 0o666, "{script}");
+    }
+    case.finish([mount])
+}
+
+pub(super) fn cap_fsetid_decides_whether_set_id_bits_survive(case: &mut Case) -> Result<()> {
+    const ROOT_WITHOUT: &str = "setpriv --bounding-set -fsetid";
+    const USER_WITH: &str = "setpriv --reuid 4711 --regid 4711 --clear-groups --inh-caps +fsetid --ambient-caps +fsetid";
+    // Older kernels do not tell the mount.
+    if !require::is_linux_at_least(5, 11)? {
+        return case.finish([]);
+    }
+    let mount = start_mount(case)?;
+    let path = mount.join("f");
+    write_file(&path, b"xx")?;
+    chown(&path, Some(1), Some(1))?;
+    for (caller, expected) in [(ROOT_WITHOUT, 0o666), (USER_WITH, 0o6666), ("", 0o6666)] {
+        for change in ["echo y >>", "truncate -s 1", ": >"] {
+            fs::set_permissions(&path, Permissions::from_mode(0o6666))?;
+            files::sh(
+                &format!("cd \"$1\"; {caller} sh -c '{change} f'"),
+                &[mount.path()],
+            )?;
+            let mode = fs::metadata(&path)?.mode() & 0o7777;
+            ensure!(mode == expected, "{caller} {change}: {mode:o}");
+        }
     }
     case.finish([mount])
 }

@@ -199,6 +199,14 @@ fn acl_set_from_outside_the_group_clears_set_group_id() -> Result<()> {
          stat -c %a member outsider",
         "2770 770",
     )?;
+    // From this version on, the kernel tells the mount whether the caller has CAP_FSETID.
+    if require::is_linux_at_least(5, 13)? {
+        ensure_output(
+            first.path(),
+            "setpriv --bounding-set -fsetid setfacl -m u:2:r member; stat -c %a member",
+            "770",
+        )?;
+    }
     cluster.finish([first, second])
 }
 

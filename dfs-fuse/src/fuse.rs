@@ -199,7 +199,7 @@ impl FuseAdapter {
             Operation::SetlkWait => LockWait::Block,
             Operation::Setlk => LockWait::Fail,
             _ => {
-                let work = async move { fs.unlock(fh.0, ino, lock).await };
+                let work = async move { fs.unlock(fh.0, lock).await };
                 return self.dispatcher.run(request, work, replies::empty(reply));
             }
         };
@@ -208,8 +208,8 @@ impl FuseAdapter {
         let work = async move { fs.lock(fh.0, ino, lock, wait, &stop).await };
         let fs = Arc::clone(&self.fs);
         let cleanup = move |()| async move {
-            // The lock is released even if this fails.
-            if let Err(error) = fs.unlock(fh.0, ino, lock).await {
+            // The lock is released even if this fails, at the latest with its handle.
+            if let Err(error) = fs.unlock(fh.0, lock).await {
                 tracing::debug!(%error, "cannot commit before releasing an abandoned lock");
             }
         };
@@ -238,6 +238,7 @@ impl FuseAdapter {
             ino: parent, pid, ..
         } = request.context();
         let work = self.changing(&[(parent, None)], work);
+        let lock_scope = self.lock_scope;
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => {
                 let created = fs.assign_node(parent.0, created, pid);
@@ -247,7 +248,7 @@ impl FuseAdapter {
                     &convert::attr(&fs, &created.attr),
                     Generation(0),
                     FileHandle(opened.handle),
-                    convert::fopen_flags(opened),
+                    convert::fopen_flags(opened, lock_scope),
                 );
             }
             Err(errno) => reply.error(errno),
@@ -632,6 +633,7 @@ impl Filesystem for FuseAdapter {
             ReadMode::Direct if is_read_only => fuser::FopenFlags::FOPEN_DIRECT_IO,
             ReadMode::Direct | ReadMode::Buffered => fuser::FopenFlags::empty(),
         };
+        let lock_scope = self.lock_scope;
         let work = async move { fs.open(fs.inode(ino.0), mode, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run_with_cleanup(
@@ -642,7 +644,7 @@ impl Filesystem for FuseAdapter {
             move |outcome| match outcome {
                 Ok(opened) => reply.opened(
                     FileHandle(opened.handle),
-                    convert::fopen_flags(opened) | mode_flags,
+                    convert::fopen_flags(opened, lock_scope) | mode_flags,
                 ),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },
@@ -756,7 +758,10 @@ impl Filesystem for FuseAdapter {
         let (operation, position) = if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             (Operation::Write, WriteOffset::Mapped(offset))
         } else if flags.0 & libc::O_APPEND != 0 && flags.0 & libc::O_DIRECT != 0 {
-            (Operation::Append, WriteOffset::DirectEnd { expected: offset })
+            (
+                Operation::Append,
+                WriteOffset::DirectEnd { expected: offset },
+            )
         } else if flags.0 & libc::O_APPEND != 0 {
             (Operation::Append, WriteOffset::End { expected: offset })
         } else {

@@ -5,5 +5,7 @@ pub(crate) mod caller;
 pub(crate) mod clock;
 pub(crate) mod file_layout;
 pub(crate) mod hash;
+pub(crate) mod lineage;
 pub(crate) mod range_map;
 pub(crate) mod tasks;
+pub(crate) mod writers;

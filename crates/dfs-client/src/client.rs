@@ -500,9 +500,10 @@ impl Client {
         let is_advancing = || self.meta().is_any_commit_advancing();
         // The data is lost when the caller exits, so wait for the whole deadline even if the
         // cluster has too few nodes for a write.
-        let saved = files
-            .writer()
-            .within_deadline(files.wait_for_salvage(), is_advancing, |_, _| false);
+        let saved =
+            files
+                .writer()
+                .within_deadline(files.wait_for_salvage(), is_advancing, |_, _| false);
         saved.await.map_err(|error| {
             error.to_error(self.meta(), "save uncommitted data to the trash".to_owned())
         })

@@ -2,6 +2,7 @@
 //! renewal of the session.
 
 pub(crate) mod lease_holder;
+pub(crate) mod lock_responder;
 pub(crate) mod locks;
 pub(crate) mod renewal;
 pub(crate) mod reservation;

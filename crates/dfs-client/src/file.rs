@@ -469,6 +469,13 @@ impl ClusterFile {
         self.layers().content_state()
     }
 
+    /// Returns whether one of `holders`, or a descendant of one, may have made uncommitted changes
+    /// of the file. A change whose [`CallingThread`](crate::CallingThread) is unknown counts.
+    #[must_use]
+    pub fn is_written_by(&self, holders: &[crate::LockHolder]) -> bool {
+        self.layers().is_written_by(holders)
+    }
+
     /// Returns the error with which the file has [failed](Self#failure), if any.
     #[must_use]
     pub fn failure(&self) -> Option<Error> {

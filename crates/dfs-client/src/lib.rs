@@ -85,17 +85,27 @@ pub mod inode {
     pub use dfs_rpc::stall_timeout::{StallTimeout, TimeoutError};
 
     pub use crate::{
-        base::{caller::CallingThread, clock::ClusterClock, file_layout::FileLayout},
+        base::{
+            caller::CallingThread, clock::ClusterClock, file_layout::FileLayout,
+            writers::LockHolder,
+        },
         client::{Client, CreateOutcome},
         coordination::{
             lease_holder::LeaseHolder,
+            lock_responder::{LockQueryHandler, ReleaseProgress},
             locks::{LockClient, LockGrant, LockOutcome, LockRequest},
         },
         data::read::ReadStats,
-        file::{AppendEnd, ClusterFile, CommitMode, CommitOutcome, ContentState, FileReader, LayoutChange, Seek},
+        file::{
+            AppendEnd, ClusterFile, CommitMode, CommitOutcome, ContentState, FileReader,
+            LayoutChange, Seek,
+        },
         state::{
             metadata_cache::{CacheStatus, MetadataCache},
-            session::{GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS, SavedSession},
+            session::{
+                ClosedOwner, GrantKeeper, LockLossCursor, PinGuard, RESERVED_RECORD_KINDS,
+                SavedSession,
+            },
         },
         types::{
             DirEntry, DirPage, FilePage, InodeName, ListDepth, ListQuery, ListedFile, LookupIntent,

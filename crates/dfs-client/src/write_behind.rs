@@ -30,7 +30,7 @@ pub(crate) use self::decision::Decision;
 pub use self::sender::LogSender;
 use crate::{
     Error,
-    base::caller::CallingThread,
+    base::{caller::CallingThread, writers::Writers},
     cancellation,
     connection::meta_client::MetaClient,
     file::{ClusterFile, CommitOutcome, LOGGED_FILE_BYTES_MAX},
@@ -64,9 +64,10 @@ pub trait LogObserver: Send + Sync {
 struct LogEntry {
     /// The session that held the exclusive leases when the change was logged.
     writer: SessionId,
-    /// Marks the file locks that had already been lost when the change was logged. If another lock
-    /// is lost later, the change is not applied.
+    /// Marks the file locks that had already been lost when the change was logged. If one of its
+    /// writers loses an exclusive lock later, the change is not applied.
     lock_losses: LockLossCursor,
+    writers: Writers,
     logged_at: Instant,
     change: v1::LoggedChange,
     targets: LoggedTargets,
@@ -74,6 +75,14 @@ struct LogEntry {
     /// The quota that is set aside for the inode or link that the change adds. A new file has its
     /// own charges.
     charge: SpaceCharge,
+}
+
+impl LogEntry {
+    /// Whether one of `holders`, or a descendant of one, may have contributed to the change.
+    fn is_written_by(&self, holders: &[crate::LockHolder]) -> bool {
+        let mut files = self.file.iter();
+        self.writers.may_include(holders) || files.any(|logged| logged.file.is_written_by(holders))
+    }
 }
 
 /// The new file that a logged change commits.
@@ -239,6 +248,7 @@ impl ChangeLog {
     ) -> Option<R> {
         let session = self.meta.sessions().live_session()?;
         let progress = self.meta.log();
+        let writers = Writers::caller();
         self.meta.cache().update(|table, now| {
             let mut queue = self.queue.lock();
             let observer = queue.observer.as_ref()?;
@@ -257,6 +267,7 @@ impl ChangeLog {
             queue.entries.push_back(LogEntry {
                 writer: session.id(),
                 lock_losses,
+                writers,
                 logged_at,
                 change,
                 targets,

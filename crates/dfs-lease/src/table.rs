@@ -932,6 +932,12 @@ impl LeaseTable {
         Some(self.holders.get(&id)?.owner().session)
     }
 
+    /// Returns the newest holder of a session.
+    #[must_use]
+    pub fn holder_of(&self, session: SessionId) -> Option<HolderId> {
+        self.by_session.get(&session).copied()
+    }
+
     /// Returns the sessions that have exclusive leases.
     pub fn exclusive_sessions(&self) -> impl Iterator<Item = SessionId> {
         self.exclusive.sessions()

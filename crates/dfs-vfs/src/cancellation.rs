@@ -1,6 +1,5 @@
 //! Prevents destructive steps on behalf of a request that has already been cancelled.
 
-
 pub use dfs_client::cancellation::scope;
 use dfs_client::cancellation::{cancelled, is_cancelled};
 

@@ -10,7 +10,7 @@
 //! | `kernel_file` | keeps the kernel's pages and size coherent |
 //! | `descriptor`, `deferred` | the errors that a handle must report, and those that none can |
 //! | `uncommitted_names` | the new files that the cluster does not know yet |
-//! | `locks` | file locks |
+//! | `locks`, `pending_unlocks` | file locks, and the unlocks that wait for commits |
 //!
 //! The codes F1 to F8 in comments refer to the rules in `docs/semantics.md`.
 
@@ -24,5 +24,6 @@ pub(crate) mod kernel_file;
 pub(crate) mod locks;
 pub(crate) mod open_files;
 pub(crate) mod open_inode;
+pub(crate) mod pending_unlocks;
 pub(crate) mod refresh;
 pub(crate) mod uncommitted_names;

@@ -11,7 +11,8 @@
 //! | [`ExtendedAttributes`] | getxattr, listxattr, setxattr, removexattr |
 //! | [`FileOpener`] | open, create, tmpfile |
 //! | [`FileIo`] | read, write, seek, truncate, fallocate, copy_file_range |
-//! | [`FileSynchronizer`] | flush, fsync, release, lock, unlock |
+//! | [`FileSynchronizer`] | flush, fsync, release |
+//! | [`FileLocker`] | lock, unlock |
 //! | [`OpenDirs`] | opendir, readdir, releasedir |
 //!
 //! The future of an RPC takes several kilobytes. The components box it, so that the future of an
@@ -20,6 +21,7 @@
 mod attributes;
 mod extended_attributes;
 mod file_io;
+mod file_locker;
 mod file_opener;
 mod file_synchronizer;
 mod name_resolver;
@@ -42,8 +44,8 @@ use futures::FutureExt as _;
 
 use self::{
     attributes::InodeAttributes, extended_attributes::ExtendedAttributes, file_io::FileIo,
-    file_opener::FileOpener, file_synchronizer::FileSynchronizer, name_resolver::NameResolver,
-    namespace_editor::NamespaceEditor,
+    file_locker::FileLocker, file_opener::FileOpener, file_synchronizer::FileSynchronizer,
+    name_resolver::NameResolver, namespace_editor::NamespaceEditor,
 };
 use crate::{
     context::MountContext,
@@ -52,9 +54,9 @@ use crate::{
     file::{
         descriptor::Descriptor,
         file_state::FileState,
+        inode_table::OpenInodes,
         locks::LockWait,
         open_files::{FileHandle, OpenFiles},
-        inode_table::OpenInodes,
         refresh,
     },
     kernel::{KernelCache, numbering::InodeNumbering},
@@ -96,6 +98,7 @@ pub struct FileSystem {
     opener: FileOpener,
     io: FileIo,
     synchronizer: FileSynchronizer,
+    locker: Arc<FileLocker>,
     xattrs: Arc<ExtendedAttributes>,
     attributes: Arc<InodeAttributes>,
 
@@ -137,6 +140,12 @@ impl FileSystem {
             dirs.clone(),
             attributes.clone(),
         ));
+        let locker = Arc::new(FileLocker::new(
+            mount.clone(),
+            inodes.clone(),
+            files.clone(),
+            log,
+        ));
         Arc::new(Self {
             resolver: NameResolver::new(
                 mount.clone(),
@@ -159,7 +168,13 @@ impl FileSystem {
                 attributes.clone(),
                 prefetcher,
             ),
-            synchronizer: FileSynchronizer::new(mount.clone(), inodes.clone(), files.clone(), log),
+            synchronizer: FileSynchronizer::new(
+                mount.clone(),
+                inodes.clone(),
+                files.clone(),
+                locker.clone(),
+            ),
+            locker,
             xattrs,
             attributes,
             mount,
@@ -179,9 +194,11 @@ impl FileSystem {
     /// (recalls), refreshes, background commits and write-behind. Call it once, after
     /// [`Self::connect`] and [`Self::inherit`]. The tasks end when the file system is dropped.
     pub fn start(&self) {
-        let holder = self
+        let mut holder = self
             .client()
             .cache_metadata(self.mount.options().attr_timeout);
+        holder.answer_lock_queries(self.locker.query_handler());
+        self.locker.release_inherited();
         let recalls = recalls::serve(self.mount.clone(), self.inodes.clone(), holder);
         self.mount.spawn(recalls);
         self.mount.spawn(self.inodes.clone().refresh_periodically());
@@ -203,7 +220,11 @@ impl FileSystem {
     /// outage of any length, and stops the background tasks.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let outcome = loop {
-            match self.synchronizer.syncfs().await {
+            let committed = async {
+                self.synchronizer.commit_visible().await?;
+                self.synchronizer.fsyncdir(self.mount.options().root).await
+            };
+            match committed.await {
                 Err(error) if error.is_outage() => {
                     tracing::warn!(%error, "unmounted, but still waiting to commit written data");
                     tokio::time::sleep(SHUTDOWN_RETRY_DELAY).await;
@@ -745,7 +766,7 @@ impl FileSystem {
         wait: LockWait,
         cancelled: &AtomicBool,
     ) -> Result<(), Error> {
-        self.synchronizer
+        self.locker
             .lock(handle, ino, request, wait, cancelled)
             .await
     }
@@ -756,18 +777,18 @@ impl FileSystem {
         ino: InodeId,
         request: LockRequest,
     ) -> Result<Option<Lock>, Error> {
-        self.synchronizer.test_lock(ino, request).await
+        self.locker.test_lock(ino, request).await
     }
 
-    /// Commits the file, and releases the owner's locks in the range of `request` even if that
-    /// fails.
-    pub async fn unlock(
-        &self,
-        handle: u64,
-        ino: InodeId,
-        request: LockRequest,
-    ) -> Result<(), Error> {
-        self.synchronizer.unlock(handle, ino, request).await
+    /// Commits the file of `handle`, and releases the owner's locks in the range of `request`. For
+    /// an exclusive lock, also commits the file's mapped pages, and the files other than hidden
+    /// ones that the holder or its descendants have written.
+    ///
+    /// # Errors
+    /// A commit has failed. If it has only missed its deadline, the lock is released in the
+    /// background once the data is committed.
+    pub async fn unlock(&self, handle: u64, request: LockRequest) -> Result<(), Error> {
+        self.locker.unlock(handle, request).await
     }
 
     // Takeover
@@ -778,7 +799,8 @@ impl FileSystem {
     /// # Errors
     /// EBUSY if a file without a name would be lost, or a hidden file published.
     pub async fn commit_all(&self) -> Result<(), Error> {
-        self.synchronizer.commit_all().await
+        self.synchronizer.commit_all().await?;
+        self.locker.wait_for_unlocks().await
     }
 
     /// Records the names that each open directory has listed, so that the process that takes over
@@ -806,10 +828,9 @@ impl FileSystem {
         let mut handles = Vec::new();
         for (record, entry) in records {
             match record {
-                CheckpointRecord::Inode {
-                    ino,
-                    is_dirty,
-                } => drop(inodes.insert(ino, (is_dirty, entry))),
+                CheckpointRecord::Inode { ino, is_dirty } => {
+                    drop(inodes.insert(ino, (is_dirty, entry)))
+                }
                 CheckpointRecord::Handle {
                     handle,
                     ino,
@@ -824,7 +845,7 @@ impl FileSystem {
                     ));
                 }
                 CheckpointRecord::Lock { handle, owner } => {
-                    self.synchronizer.inherit_lock(handle, owner, entry)
+                    self.locker.inherit(handle, owner, entry)
                 }
                 CheckpointRecord::Directory { handle, ino } => {
                     let index = indexes.remove(&handle).unwrap_or_default();

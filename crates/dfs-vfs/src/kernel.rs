@@ -385,10 +385,7 @@ impl KernelState {
         .await;
     }
 
-    async fn notify_blocking(
-        &self,
-        notify: impl FnOnce(&dyn KernelCache) + Send + 'static,
-    ) {
+    async fn notify_blocking(&self, notify: impl FnOnce(&dyn KernelCache) + Send + 'static) {
         let Some(kernel) = self.kernel.get().cloned() else {
             return;
         };

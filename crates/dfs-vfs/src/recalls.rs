@@ -12,7 +12,10 @@ use dfs_client::LeaseHolder;
 use dfs_lease::{LEASE_TERM, Recall};
 use tokio::time::timeout;
 
-use crate::{context::MountContext, file::{inode_table::OpenInodes, refresh}};
+use crate::{
+    context::MountContext,
+    file::{inode_table::OpenInodes, refresh},
+};
 
 /// Applies recalls forever.
 pub(crate) async fn serve(

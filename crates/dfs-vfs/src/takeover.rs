@@ -16,6 +16,8 @@
 //! | replying to a write that has begun           | treats the file's uncommitted data as lost     |
 //! | checkpointing a commit                       | treats committed data as lost: a spurious EIO  |
 //! | replying to a RELEASE whose record is gone   | replies to the RELEASE with nothing left to do |
+//! | releasing the locks of a closed handle       | releases them when it starts                   |
+//! | finishing an unlock that has timed out       | keeps the lock until its handle is closed      |
 //! | checkpointing a failed write                 | receives that write again from the kernel      |
 //! | checkpointing that close(2) reported a loss  | reports the loss again                         |
 
@@ -55,10 +57,7 @@ pub(crate) enum CheckpointRecord {
         unreported: u8,
     },
     /// An inode that has or had a handle.
-    Inode {
-        ino: InodeId,
-        is_dirty: bool,
-    },
+    Inode { ino: InodeId, is_dirty: bool },
     /// The handle through which an owner last locked a file.
     Lock { handle: u64, owner: LockOwnerKey },
     /// An open directory.
@@ -139,10 +138,7 @@ impl CheckpointRecord {
                 HANDLE_KIND,
                 &[handle, ino.0, access as u64, unreported.into()],
             ),
-            Self::Inode {
-                ino,
-                is_dirty,
-            } => pack(INODE_KIND, &[ino.0, is_dirty.into()]),
+            Self::Inode { ino, is_dirty } => pack(INODE_KIND, &[ino.0, is_dirty.into()]),
             Self::Lock {
                 handle,
                 owner: (ino, class, owner),

@@ -4,6 +4,7 @@
 pub(crate) mod exclusive_mode;
 pub(crate) mod health;
 pub(crate) mod leases;
+pub(crate) mod lock_queries;
 pub(crate) mod locks;
 pub mod reservations;
 pub mod sessions;

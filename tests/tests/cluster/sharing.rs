@@ -7,6 +7,7 @@ mod follower_reads;
 mod hidden_files;
 mod idle;
 mod linearizability;
+mod lock_handover;
 mod locks;
 mod new_files;
 mod open_files;

@@ -1,9 +1,10 @@
 //! Identifies the thread of another process on whose behalf an operation runs.
 //!
-//! A process that has lost an exclusive lock may not change anything until it releases that lock,
-//! because the lock may have protected other files too, such as the journal of a database.
+//! A process that has lost an exclusive lock, and its descendants, may not change anything until
+//! the lock is released, because it may have protected other files too, such as the journal of a
+//! database.
 
-use std::path::Path;
+use super::lineage::{self, Lineage};
 
 tokio::task_local! {
     static THREAD: CallingThread;
@@ -45,9 +46,22 @@ impl CallingThread {
         THREAD.try_with(|thread| *thread).ok()
     }
 
-    /// Returns whether this thread belongs to the process `pid`. All threads outside the namespace
-    /// belong to process 0, because they cannot be told apart.
-    pub(crate) fn belongs_to(self, pid: u32) -> bool {
-        self.0 == pid || Path::new(&format!("/proc/{pid}/task/{}", self.0)).exists()
+    /// Returns the id of this thread's process, or `None` if the thread has exited or is outside
+    /// the namespace. Reads `/proc`.
+    #[must_use]
+    pub fn process(self) -> Option<u32> {
+        self.lineage()?.first().copied()
+    }
+
+    /// Returns whether this thread belongs to the process `pid` or to a descendant of it. All
+    /// threads outside the namespace belong to process 0, because they cannot be told apart. Reads
+    /// `/proc`.
+    #[must_use]
+    pub fn descends_from(self, pid: u32) -> bool {
+        self.0 == pid || self.lineage().is_some_and(|lineage| lineage.contains(&pid))
+    }
+
+    pub(crate) fn lineage(self) -> Option<Lineage> {
+        lineage::of(self.0)
     }
 }

@@ -7,8 +7,9 @@ use dfs_lease::{HOLDER_TERM, HolderId, Recall};
 use dfs_proto::v1;
 use dfs_types::{InodeId, SessionId};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use super::lock_responder::{LockQueryHandler, LockResponder};
 use crate::{
     Error, MetadataCache,
     connection::meta_client::{MetaClient, Retry, Route},
@@ -45,6 +46,7 @@ pub struct LeaseHolder {
     /// Whether the leader has refused a term in the last poll. The next poll then waits as usual,
     /// because an immediate request would be refused too.
     was_refused: bool,
+    lock_responder: LockResponder,
 }
 
 impl LeaseHolder {
@@ -59,7 +61,14 @@ impl LeaseHolder {
             position: 0,
             released: Vec::new(),
             was_refused: false,
+            lock_responder: LockResponder::default(),
         }
+    }
+
+    /// Makes the leader ask `handler` before it refuses another client's non-blocking lock because
+    /// of a lock of this client.
+    pub fn answer_lock_queries(&mut self, handler: LockQueryHandler) {
+        self.lock_responder.set_handler(handler);
     }
 
     /// Acknowledges the recalls that the previous call returned, and keeps renewing the term until
@@ -76,13 +85,21 @@ impl LeaseHolder {
         }
         let cache = meta.cache();
         loop {
-            if !cache.wants_term() && cache.holder().is_some() && cache.remaining_term().is_zero() {
-                // The next poll handles a timeout like a signal.
-                drop(timeout(IDLE_PAUSE, cache.renewal_needed()).await);
+            let answers = self.lock_responder.answers();
+            let is_idle =
+                !cache.wants_term() && cache.holder().is_some() && cache.remaining_term().is_zero();
+            if is_idle && !self.lock_responder.has_answers() {
+                tokio::select! {
+                    biased;
+                    () = cache.renewal_needed() => {}
+                    () = answers.added() => {}
+                    () = sleep(IDLE_PAUSE) => {}
+                }
             }
             let outcome = tokio::select! {
                 biased;
                 () = cache.renewal_needed() => continue,
+                () = answers.added() => continue,
                 outcome = self.poll() => outcome,
             };
             match outcome {
@@ -118,9 +135,13 @@ impl LeaseHolder {
         };
         // The start of the latest attempt.
         let sent_at = Mutex::new(Duration::ZERO);
+        let lock_answers = self.lock_responder.report();
         let request = || {
             *sent_at.lock() = MetadataCache::now();
-            self.request(session.id(), known, wants_term, wait)
+            v1::RenewLeasesRequest {
+                lock_answers: lock_answers.clone(),
+                ..self.request(session.id(), known, wants_term, wait)
+            }
         };
         let retry = Retry::Until(Instant::now() + wait + POLL_TIMEOUT);
         let response = meta
@@ -136,6 +157,9 @@ impl LeaseHolder {
         // The leader has these releases now. They must not be sent again, because they could then
         // be taken for the release of a later lease on the same directory.
         self.released.clear();
+        if let Some(answers) = &lock_answers {
+            self.lock_responder.confirm(answers);
+        }
         let holder = HolderId(response.holder);
         let term_end = response.has_term.then(|| *sent_at.lock() + HOLDER_TERM);
         let mut recalls: Vec<Recall> = response.recalls.iter().map(Into::into).collect();
@@ -144,8 +168,10 @@ impl LeaseHolder {
         }
         if known != Some(holder) {
             self.position = 0;
+            self.lock_responder.reset();
             meta.sessions().report_to_new_leader();
         }
+        self.lock_responder.receive(&meta, &response.lock_queries);
         if recalls.contains(&Recall::All) {
             // A quota may have been lowered.
             meta.sessions().space().revoke();
@@ -216,6 +242,7 @@ impl LeaseHolder {
             wait_ms: millis(wait).unwrap_or(u64::MAX),
             wants_term,
             previous_term_ms: millis(self.meta.cache().previous_term()).unwrap_or(u64::MAX),
+            lock_answers: None,
         }
     }
 }

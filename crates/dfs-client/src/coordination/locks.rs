@@ -3,8 +3,8 @@
 //!
 //! A lock ends with its session, and the state machine rejects the commits of an expired session.
 //! Fencing therefore only has to keep the former holder from continuing in the client's next
-//! session. Operations on the locked file fail, and so do all changes by the holder's process (see
-//! [`crate::CallingThread`]).
+//! session. Operations on the locked file fail, and so do all changes by the holder's process and
+//! its descendants (see [`crate::CallingThread`]).
 //!
 //! The requests of one lock owner on one inode are serialized by a mutex, called the owner's
 //! *gate*. A *releasing* lock has been unlocked locally, but the leader has not acknowledged that
@@ -23,9 +23,9 @@ use dfs_types::{
 };
 
 use crate::{
-    CallingThread, Error, LockLossCursor,
+    CallingThread, Error, LockHolder, LockLossCursor,
     connection::meta_client::{MetaClient, Retry, Route},
-    state::session::{LockLoss, Session, SessionTracker},
+    state::session::{ClosedOwner, LockLoss, Session, SessionTracker},
 };
 
 /// Pause between attempts to release a lock.
@@ -47,7 +47,8 @@ pub struct LockRequest {
     pub start: u64,
     /// Offset of the last byte (inclusive).
     pub end: u64,
-    /// Process id of the owner, for diagnostics.
+    /// The process whose changes, together with those of its descendants, an exclusive lock
+    /// protects; 0 if it is unknown.
     pub pid: u32,
 }
 
@@ -104,6 +105,9 @@ pub enum LockOutcome {
     Granted(Box<LockGrant>),
     /// Another owner holds this conflicting lock.
     Conflict(Lock),
+    /// Like `Conflict`, but the owner has closed the file. It releases the lock once a commit in
+    /// progress has ended.
+    Releasing(Lock),
 }
 
 impl LockOutcome {
@@ -112,7 +116,7 @@ impl LockOutcome {
     pub fn conflict(&self) -> Option<Lock> {
         match self {
             Self::Granted(_) => None,
-            Self::Conflict(lock) => Some(*lock),
+            Self::Conflict(lock) | Self::Releasing(lock) => Some(*lock),
         }
     }
 }
@@ -168,7 +172,11 @@ impl LockClient {
         };
         if let Some(wire) = response.conflict {
             let (_, conflict) = convert::lock(NO_SESSION, &wire)?;
-            return Ok(LockOutcome::Conflict(conflict));
+            return Ok(if response.is_releasing {
+                LockOutcome::Releasing(conflict)
+            } else {
+                LockOutcome::Conflict(conflict)
+            });
         }
         Ok(LockOutcome::Granted(Box::new(LockGrant {
             attr: response.attr.map(Attr::try_from).transpose()?,
@@ -186,6 +194,21 @@ impl LockClient {
         ino: InodeId,
         request: LockRequest,
         wait: bool,
+    ) -> Result<LockOutcome, Error> {
+        self.try_lock_then(ino, request, wait, || ()).await
+    }
+
+    /// Like [`Self::try_lock`]. If the lock is granted, calls `on_grant` before any later request
+    /// of the owner begins, so that it can call off an [`Self::unlock_if`].
+    ///
+    /// # Errors
+    /// As for [`Self::try_lock`].
+    pub async fn try_lock_then(
+        &self,
+        ino: InodeId,
+        request: LockRequest,
+        wait: bool,
+        on_grant: impl FnOnce(),
     ) -> Result<LockOutcome, Error> {
         let session = self.meta.session().await?;
         // From now on, a new leader may wait for this session to report its locks, so the client
@@ -205,7 +228,8 @@ impl LockClient {
             .await;
         let outcome = self.request_and_record(&session, ino, lock, action).await;
         match &outcome {
-            Ok(_) => {}
+            Ok(LockOutcome::Granted(_)) => on_grant(),
+            Ok(LockOutcome::Conflict(_) | LockOutcome::Releasing(_)) => {}
             Err(error) if error.code() == ErrorCode::SessionExpired => {
                 self.sessions().mark_lost(&session);
             }
@@ -313,13 +337,25 @@ impl LockClient {
         }
     }
 
-    /// Returns whether the owner of `request` holds an exclusive lock of the same class in its
+    /// Returns the holders of the exclusive locks that the owner of `request` has in its class and
     /// range, according to local state. Does not block.
     #[must_use]
-    pub fn has_exclusive_lock(&self, ino: InodeId, request: LockRequest) -> bool {
-        request
+    pub fn exclusive_holders(&self, ino: InodeId, request: LockRequest) -> Vec<LockHolder> {
+        let mut holders: Vec<_> = request
             .all_in(ino, &self.sessions().locks().held())
-            .any(|lock| lock.kind == LockMode::Exclusive)
+            .filter(|lock| lock.kind == LockMode::Exclusive)
+            .map(|lock| LockHolder::of(lock.pid))
+            .collect();
+        holders.dedup();
+        holders
+    }
+
+    /// Records that no process has the file of the flock(2) lock of `owner` open any more, until
+    /// the result is dropped. If that lock is lost, its holder then counts as identified even if it
+    /// has exited; see [`LockHolder::while_open`].
+    #[must_use]
+    pub fn mark_closed(&self, ino: InodeId, owner: u64) -> ClosedOwner {
+        self.sessions().lost_locks().mark_closed(ino, owner)
     }
 
     /// Returns whether this client holds any lock on `ino`. Does not block.
@@ -338,8 +374,8 @@ impl LockClient {
     /// Checks whether the [`CallingThread`] may change the file `ino`, as far as is known now.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if an exclusive lock of its process or on the file is lost and not
-    /// released.
+    /// [`Error::LockLost`] if an exclusive lock of its process, of an ancestor or on the file is
+    /// lost and not released.
     pub fn check_caller(&self, ino: InodeId) -> Result<(), Error> {
         let caller = CallingThread::current();
         self.sessions().lost_locks().check_caller(caller, Some(ino))

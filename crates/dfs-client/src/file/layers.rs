@@ -33,7 +33,8 @@ use super::{
     transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup},
 };
 use crate::{
-    Error,
+    Error, LockHolder,
+    base::writers::Writers,
     coordination::reservation::Reservation,
     data::write::Committed,
     state::session::{LockLoss, LockLossCursor, LostLocks, Session, SpaceGrants},
@@ -110,6 +111,8 @@ pub(super) struct FileLayers<F> {
     removed: LayoutCache,
     /// `None` once the inode exists in the cluster.
     pending_inode: Option<PendingInode>,
+    /// The process that has created `pending_inode`.
+    creator: Option<Writers>,
     committing: Option<(Transaction<F>, CommitPhase)>,
     dirty: Option<Transaction<F>>,
     /// Whether another client has changed the content below the uncommitted changes.
@@ -140,6 +143,7 @@ impl<F: Clone> FileLayers<F> {
             attr,
             removed: layout.new_empty(),
             layout,
+            creator: pending_inode.is_some().then(Writers::caller),
             pending_inode,
             committing: None,
             dirty: None,
@@ -235,6 +239,13 @@ impl<F: Clone> FileLayers<F> {
         self.dirty.is_some() || (self.committing.is_none() && self.is_dirty())
     }
 
+    /// See [`ClusterFile::is_written_by`](super::ClusterFile::is_written_by).
+    pub(super) fn is_written_by(&self, holders: &[LockHolder]) -> bool {
+        let creator = self.pending_inode.as_ref().and(self.creator.as_ref());
+        let mut writers = self.transactions().map(Transaction::writers).chain(creator);
+        self.is_dirty() && writers.any(|writers| writers.may_include(holders))
+    }
+
     /// Fails the file if it has lost a lock, or if its changes may depend on a lost lock.
     pub(super) fn notice_losses(&mut self, lost_locks: &LostLocks) {
         let ino = self.attr.ino;
@@ -242,10 +253,10 @@ impl<F: Clone> FileLayers<F> {
             LockLoss::ThisFile => self.fail(Error::LockLost { ino }),
             // A logged file does not fail here. The log handles the lost lock, so that the file's
             // data reaches the trash.
-            LockLoss::OtherFile if self.is_dirty() && !self.is_logged() => {
+            LockLoss::OtherFile(holders) if self.is_written_by(&holders) && !self.is_logged() => {
                 self.fail(Error::WritesLost { ino })
             }
-            LockLoss::OtherFile | LockLoss::None => {}
+            LockLoss::OtherFile(_) | LockLoss::None => {}
         }
         let pending = self.pending_inode.as_ref();
         if pending.is_some_and(PendingInode::has_lost_exclusive_name) {

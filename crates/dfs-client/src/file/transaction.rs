@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     Error, PinGuard,
+    base::writers::Writers,
     connection::meta_client::Retry,
     data::write::{CHUNK_OVERHEAD_BYTES, CommitProgress, new_staging_inode, send_commit},
     state::session::{Session, SpaceCharge, SpaceGrants},
@@ -54,6 +55,7 @@ pub(super) struct Transaction<F> {
     /// The error of a write that is missing from the new content, because there was no space for
     /// it.
     refusal: Option<Error>,
+    writers: Writers,
     uploads: Arc<UploadGroup>,
 }
 
@@ -71,6 +73,7 @@ impl<F> Transaction<F> {
             grown_bytes: 0,
             charges: ContentCharges::default(),
             refusal: None,
+            writers: Writers::default(),
             uploads: UploadGroup::new(context, session, ino),
         }
     }
@@ -79,8 +82,13 @@ impl<F> Transaction<F> {
         &self.uploads
     }
 
-    /// Records a change of the content at `now`.
+    pub(super) fn writers(&self) -> &Writers {
+        &self.writers
+    }
+
+    /// Records a change of the content at `now` by the calling thread.
     pub(super) fn touch(&mut self, now: Timestamp) {
+        self.writers.add_caller();
         self.attrs.mtime = Some(SetTime::At(now));
         self.ctime = Some(now);
     }
@@ -111,6 +119,7 @@ impl<F> Transaction<F> {
     }
 
     pub(super) fn set_attr(&mut self, change: SetAttr, now: Timestamp) {
+        self.writers.add_caller();
         let atime = change.atime.map(|time| SetTime::At(time.at(now)));
         let mtime = change.mtime.map(|time| SetTime::At(time.at(now)));
         self.attrs = SetAttr {

@@ -46,7 +46,7 @@ pub(crate) use self::{
     space_grants::{GrantOutcome, SpaceCharge, SpaceGrants},
 };
 pub use self::{
-    lost_locks::LockLossCursor,
+    lost_locks::{ClosedOwner, LockLossCursor},
     pins::PinGuard,
     resume::{RESERVED_RECORD_KINDS, SavedSession},
     space_grants::GrantKeeper,

@@ -173,14 +173,20 @@ impl LogSender {
             ..v1::Batch::default()
         };
         for UploadedEntry { entry, commit } in entries {
-            // If any file lock was lost since the change was logged, the change may have relied on
-            // that lock, which another client may hold now.
-            let file = match lost_locks.advance(&mut entry.lock_losses.clone(), InodeId(0)) {
-                LockLoss::None => commit.as_ref().map(LoggedCommit::commit).transpose(),
-                LockLoss::OtherFile | LockLoss::ThisFile => Err(Error::rejected(
+            // If a writer of the change has lost a lock since, the change may have relied on that
+            // lock, which another client may hold now.
+            let is_fenced = match lost_locks.advance(&mut entry.lock_losses.clone(), InodeId(0)) {
+                LockLoss::None => false,
+                LockLoss::OtherFile(holders) => entry.is_written_by(&holders),
+                LockLoss::ThisFile => true,
+            };
+            let file = if is_fenced {
+                Err(Error::rejected(
                     ErrorCode::SessionExpired,
                     "apply a change that was logged under a lost lock",
-                )),
+                ))
+            } else {
+                commit.as_ref().map(LoggedCommit::commit).transpose()
             };
             match file {
                 Ok(file) => batch.files.extend(file.map(Into::into)),

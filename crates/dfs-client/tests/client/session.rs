@@ -504,7 +504,7 @@ async fn conditional_unlock_decides_between_the_lock_requests_of_its_owner() {
 
     // A decision during the earlier request would find no lock, and the unlock would then release
     // the new one.
-    let is_unlocked = || !locks.has_exclusive_lock(ino, request);
+    let is_unlocked = || locks.exclusive_holders(ino, request).is_empty();
     let (outcome, ()) = futures::join!(
         locks.try_lock(ino, request, true),
         locks.unlock_if(ino, request, is_unlocked),

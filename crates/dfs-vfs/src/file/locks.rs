@@ -6,26 +6,32 @@
 //! descriptor of the file (FLUSH), as POSIX requires.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
 };
 
-use dfs_client::{LockClient, LockGrant, LockOutcome, LockRequest};
+use dfs_client::{LockClient, LockGrant, LockOutcome, LockRequest, ReleaseProgress};
 use dfs_types::{
     ErrorCode, InodeId,
     lock::{Lock, LockClass, LockMode},
 };
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::time::Instant;
 
+use super::pending_unlocks::{PendingUnlock, PendingUnlocks};
 use crate::{
     error::Error,
+    kernel::heuristics::closing_handles::{ClosingHandles, RELEASE_DELAY_MAX},
     takeover::{CheckpointEntry, CheckpointLog, CheckpointRecord},
     types::LockOwnerKey,
 };
 
 /// Last byte of a range that covers the whole file, as the kernel sends it.
 const RANGE_END: u64 = i64::MAX as u64;
+/// How long a non-blocking request waits for a holder that has closed the file, and is committing
+/// what it has written under its lock.
+const RELEASE_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether a lock request blocks on a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,25 +120,8 @@ pub(crate) struct LockTable {
     client: LockClient,
     checkpoint_log: CheckpointLog,
     owners: Mutex<LockOwners>,
-    /// For each file, a channel with one receiver per [`ClosingHandle`].
-    closing: Mutex<HashMap<InodeId, watch::Sender<()>>>,
-}
-
-/// Exists from the last close of a handle until the locks taken through it are released.
-pub(crate) struct ClosingHandle<'a> {
-    table: &'a LockTable,
-    ino: InodeId,
-    receiver: Option<watch::Receiver<()>>,
-}
-
-impl Drop for ClosingHandle<'_> {
-    fn drop(&mut self) {
-        let mut closing = self.table.closing.lock();
-        drop(self.receiver.take());
-        if closing.get(&self.ino).is_some_and(watch::Sender::is_closed) {
-            closing.remove(&self.ino);
-        }
-    }
+    closing: ClosingHandles,
+    unlocks: PendingUnlocks,
 }
 
 impl LockTable {
@@ -141,7 +130,8 @@ impl LockTable {
             client,
             checkpoint_log,
             owners: Mutex::default(),
-            closing: Mutex::default(),
+            closing: ClosingHandles::default(),
+            unlocks: PendingUnlocks::default(),
         }
     }
 
@@ -149,6 +139,7 @@ impl LockTable {
     /// takeover.
     pub(crate) fn inherit(&self, handle: u64, owner: LockOwnerKey, entry: CheckpointEntry) {
         self.owners.lock().inherit(handle, owner, entry);
+        self.closing.track(owner.0, handle);
     }
 
     /// Whether `owner` may hold locks.
@@ -156,29 +147,35 @@ impl LockTable {
         self.owners.lock().last.contains_key(&owner)
     }
 
-    /// Whether any lock may have been taken through `handle`.
-    pub(crate) fn has_handle(&self, handle: u64) -> bool {
-        self.owners.lock().by_handle.contains_key(&handle)
+    /// The owners that have last locked through `handle`.
+    pub(crate) fn owners_of(&self, handle: u64) -> Vec<LockOwnerKey> {
+        let owners = self.owners.lock();
+        let of_handle = owners.by_handle.get(&handle).into_iter();
+        of_handle.flat_map(HashMap::keys).copied().collect()
     }
 
-    /// Makes lock requests for `ino` wait until the result is dropped, if `handle` may have locks.
-    ///
-    /// close(2) returns without waiting for the RELEASE request, which commits and then unlocks. A
-    /// program that reopens the file and locks it without blocking, as HDF5 does, would otherwise
-    /// conflict with itself.
-    pub(crate) fn begin_close(&self, handle: u64, ino: InodeId) -> Option<ClosingHandle<'_>> {
-        self.has_handle(handle).then(|| ClosingHandle {
-            table: self,
-            ino,
-            receiver: Some(self.closing.lock().entry(ino).or_default().subscribe()),
-        })
+    /// The handles that have an owner, each with its file.
+    pub(crate) fn handles(&self) -> BTreeMap<u64, InodeId> {
+        let owners = self.owners.lock();
+        let last = owners.last.iter();
+        last.map(|((ino, ..), handle)| (*handle, *ino)).collect()
     }
 
-    async fn wait_for_closing_handles(&self, ino: InodeId) {
-        let closing = self.closing.lock().get(&ino).cloned();
-        if let Some(closing) = closing {
-            closing.closed().await;
-        }
+    pub(crate) fn closing(&self) -> &ClosingHandles {
+        &self.closing
+    }
+
+    pub(crate) fn unlocks(&self) -> &PendingUnlocks {
+        &self.unlocks
+    }
+
+    /// Answers the leader's question whether locks on `ino` are being released.
+    pub(crate) fn answer_query(
+        &self,
+        ino: InodeId,
+    ) -> impl Future<Output = ReleaseProgress> + use<> {
+        let deadline = Instant::now() + RELEASE_DELAY_MAX;
+        self.closing.expected(ino, None).wait(deadline)
     }
 
     /// Acquires a lock through `handle`. A blocking request ends when `cancelled` is set.
@@ -196,15 +193,32 @@ impl LockTable {
         self.owners
             .lock()
             .add(&self.checkpoint_log, handle, owner)?;
+        self.closing.track(ino, handle);
         let blocks = wait == LockWait::Block;
-        if !blocks {
-            self.wait_for_closing_handles(ino).await;
-        }
+        // Look before the request. A release could otherwise end between the leader's decision and
+        // the look, and the conflict would seem real.
+        let mut local_releases = Some(self.closing.expected(ino, Some(handle)));
+        let deadline = Instant::now() + RELEASE_WAIT;
         loop {
-            match self.client.try_lock(ino, request, blocks).await {
+            let on_grant = || self.unlocks.record_grant(ino, request);
+            match self
+                .client
+                .try_lock_then(ino, request, blocks, on_grant)
+                .await
+            {
                 Ok(LockOutcome::Granted(grant)) => return Ok(*grant),
-                Ok(LockOutcome::Conflict(_)) if !blocks => return Err(Error::LockConflict),
-                Ok(LockOutcome::Conflict(_)) => {}
+                Ok(_) if blocks => {}
+                // The holder's mount has delayed its answer, so this is no busy loop.
+                Ok(LockOutcome::Releasing(_)) if Instant::now() < deadline => {}
+                Ok(LockOutcome::Conflict(_) | LockOutcome::Releasing(_)) => {
+                    let releases = local_releases
+                        .take()
+                        .filter(|releases| !releases.is_empty());
+                    let progress = releases.ok_or(Error::LockConflict)?.wait(deadline).await;
+                    if progress == ReleaseProgress::Releasing {
+                        return Err(Error::LockConflict);
+                    }
+                }
                 // A blocking request also waits out the grace period.
                 Err(error) if blocks && error.code() == ErrorCode::Overloaded => {}
                 Err(error) => return Err(lock_error(error)),
@@ -227,9 +241,12 @@ impl LockTable {
             .map_err(lock_error)
     }
 
-    /// Releases the locks of the owner in the range of `request`.
-    pub(crate) async fn unlock(&self, ino: InodeId, request: LockRequest) {
-        self.client.unlock(ino, request).await;
+    /// Releases the range of `unlock`, except for the parts that its owner has locked again.
+    pub(crate) async fn unlock(&self, ino: InodeId, unlock: &PendingUnlock) {
+        while let Some(range) = unlock.next_range() {
+            let is_due = || unlock.take_range(range);
+            self.client.unlock_if(ino, range, is_due).await;
+        }
     }
 
     /// Releases the locks taken through a handle that is being closed.

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use dfs_client::{ClusterFile, FileReader, GrantKeeper};
+use dfs_client::{CallingThread, ClusterFile, FileReader, GrantKeeper};
 use dfs_types::InodeId;
 
 use super::{
@@ -53,7 +53,7 @@ impl FileHandle {
     ) -> Self {
         let is_hidden = inode.state().is_hidden();
         Self {
-            opener_process: is_hidden.then(|| procfs::process_of(opener)),
+            opener_process: is_hidden.then(|| process_of(opener)),
             may_publish: AtomicBool::new(mode.is_exclusive()),
             inode,
             access: Access::of(mode, origin),
@@ -113,7 +113,7 @@ impl FileHandle {
         if procfs::is_killed(thread) {
             return Closer::Killed;
         }
-        let is_opener = |process| thread == self.opener || procfs::process_of(thread) == process;
+        let is_opener = |process| thread == self.opener || process_of(thread) == process;
         if self.may_publish.load(Ordering::Relaxed) && self.opener_process.is_some_and(is_opener) {
             Closer::Finished
         } else {
@@ -148,6 +148,11 @@ impl FileHandle {
             _ => Ok(file),
         }
     }
+}
+
+/// Returns the process of `thread`. All threads outside the PID namespace belong to process 0.
+fn process_of(thread: u32) -> u32 {
+    CallingThread::new(thread).process().unwrap_or(thread)
 }
 
 /// The handles of the regular files that are open on one mount.

@@ -17,7 +17,8 @@ use std::{
 };
 
 use dfs_client::{
-    ClusterFile, CommitCallback, CommitMode, CommitOutcome, LayoutChange, LockLossCursor, PinGuard,
+    ClusterFile, CommitCallback, CommitMode, CommitOutcome, LayoutChange, LockHolder,
+    LockLossCursor, PinGuard,
 };
 use dfs_lease::DentryName;
 use dfs_types::{Attr, ErrorCode, InodeId, SetAttr};
@@ -115,7 +116,9 @@ impl OpenInode {
         Self {
             ino,
             table: Arc::clone(table),
-            _inherited_pin: file.is_none().then(|| table.mount().client().pin_inode(ino)),
+            _inherited_pin: file
+                .is_none()
+                .then(|| table.mount().client().pin_inode(ino)),
             file: OnceCell::new_with(file),
             inner: Mutex::new(InodeState {
                 state,
@@ -189,6 +192,12 @@ impl OpenInode {
     /// See [`ClusterFile::has_unsent_changes`].
     pub(crate) fn has_unsent_changes(&self) -> bool {
         self.file.get().is_some_and(ClusterFile::has_unsent_changes)
+    }
+
+    /// See [`ClusterFile::is_written_by`].
+    pub(crate) fn is_written_by(&self, holders: &[LockHolder]) -> bool {
+        let file = self.file.get();
+        file.is_some_and(|file| file.is_written_by(holders))
     }
 
     /// Whether `O_TRUNC` has emptied the file, and other mounts still see its old content.
@@ -504,7 +513,10 @@ impl OpenInode {
             self.mount().client().drain_log().await?;
         }
         let file = self.file().await?;
-        let _no_commits = self.mount().with_deadline(file, self.commits.write()).await?;
+        let _no_commits = self
+            .mount()
+            .with_deadline(file, self.commits.write())
+            .await?;
         cancellation::check()?;
         // Earlier changes would be dropped if the file were never published.
         if self.state() == FileState::Dirty {
@@ -612,9 +624,7 @@ impl OpenInode {
         {
             return Ok(false);
         }
-        self.table
-            .uncommitted_names()
-            .insert(dir, name, self.ino);
+        self.table.uncommitted_names().insert(dir, name, self.ino);
         self.apply(&mut self.inner.lock(), FileEvent::Link);
         self.commit(FileEvent::Sync, None).await?;
         Ok(true)

@@ -21,11 +21,7 @@ use crate::{
     context::MountContext,
     dir::OpenDirs,
     error::Error,
-    file::{
-        file_state::FileEvent,
-        inode_table::OpenInodes,
-        refresh,
-    },
+    file::{file_state::FileEvent, inode_table::OpenInodes, refresh},
     kernel::heuristics::retried_calls::Attempt,
     permissions::{self, check_not_snapshot},
     types::Caller,
@@ -130,9 +126,7 @@ impl ExtendedAttributes {
         if name == CAPABILITY_XATTR
             && let Some(inode) = self.inodes.get(ino)
         {
-            inode
-                .commit(FileEvent::Sync, None)
-                .await?;
+            inode.commit(FileEvent::Sync, None).await?;
         }
         self.store_xattr(ino, name, value, mode, attempt).await
     }

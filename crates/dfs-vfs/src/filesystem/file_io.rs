@@ -17,8 +17,8 @@ use crate::{
     error::Error,
     file::{
         holes,
-        open_files::{FileHandle, OpenFiles},
         inode_table::OpenInodes,
+        open_files::{FileHandle, OpenFiles},
         open_inode::OpenInode,
     },
     kernel::page_cache::PAGE_BYTES,
@@ -225,7 +225,9 @@ impl FileIo {
             FallocateMode::Zero => &[hole, LayoutChange::Extend(end)],
         };
         if !caller.keeps_set_id() {
-            self.attributes.clear_set_id(open.inode().ino(), caller).await?;
+            self.attributes
+                .clear_set_id(open.inode().ino(), caller)
+                .await?;
         }
         open.inode().change_layout(Some(handle), changes).await?;
         open.inode().kernel_file().record_write();

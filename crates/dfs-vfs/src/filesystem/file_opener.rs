@@ -194,12 +194,7 @@ impl FileOpener {
             inode.kernel_file().update_for_open(file).await;
         }
         let opened = self
-            .add_handle(
-                &inode,
-                mode,
-                Origin::Unchanged,
-                caller,
-            )
+            .add_handle(&inode, mode, Origin::Unchanged, caller)
             .await?;
         let attr = inode.attr_reply(file.attr()).attr;
         Ok((EntryReply::uncached(attr), opened))

@@ -1,35 +1,26 @@
 //! [`FileSynchronizer`] implements the calls at which a mount publishes its changes and picks up
-//! those of other mounts: close, fsync, lock and unlock.
-//!
-//! File locks belong here because they are tied to commits. A file is committed before a lock on it
-//! is released, and refreshed after a lock is acquired, so that each holder sees what the previous
-//! holder has written.
+//! those of other mounts: close and fsync. [`FileLocker`] releases the locks that end at a close.
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::sync::Arc;
 
-use dfs_client::LockRequest;
-use dfs_types::{
-    InodeId,
-    lock::{Lock, LockClass, LockMode},
-};
+use dfs_types::InodeId;
 use futures::{FutureExt as _, StreamExt as _, stream};
 
+use super::file_locker::FileLocker;
 use crate::{
     context::MountContext,
     error::Error,
     file::{
         descriptor::{Access, Origin, Syscall},
         file_state::{FileEvent, FileState},
-        locks::{self, LockTable, LockWait},
-        open_files::{FileHandle, OpenFiles},
         inode_table::OpenInodes,
+        open_files::{FileHandle, OpenFiles},
         open_inode::OpenInode,
         refresh,
     },
-    takeover::{CheckpointEntry, CheckpointLog},
-    types::{Caller, LockOwnerKey},
+    types::Caller,
 };
 
 /// Maximum number of concurrent commits when all files are committed.
@@ -39,7 +30,7 @@ pub(super) struct FileSynchronizer {
     mount: Arc<MountContext>,
     inodes: Arc<OpenInodes>,
     files: Arc<OpenFiles>,
-    locks: LockTable,
+    locker: Arc<FileLocker>,
 }
 
 impl FileSynchronizer {
@@ -47,13 +38,13 @@ impl FileSynchronizer {
         mount: Arc<MountContext>,
         inodes: Arc<OpenInodes>,
         files: Arc<OpenFiles>,
-        log: CheckpointLog,
+        locker: Arc<FileLocker>,
     ) -> Self {
         Self {
-            locks: LockTable::new(mount.client().locks().clone(), log),
             mount,
             inodes,
             files,
+            locker,
         }
     }
 
@@ -88,7 +79,6 @@ impl FileSynchronizer {
         caller: Caller,
     ) -> Result<(), Error> {
         let open = self.files.resolve(handle)?;
-        let ino = open.inode().ino();
         open.inode().kernel_file().record_new_call();
         let mut outcome = Ok(());
         if open.access() != Access::Read {
@@ -97,17 +87,8 @@ impl FileSynchronizer {
                 .commit_and_report(handle, &open, event, Syscall::Close)
                 .await;
         }
-        if self.locks.has_owner((ino, LockClass::Record, lock_owner)) {
-            let committed = self
-                .commit_for_unlock(handle, &open, FileEvent::SyncVisible)
-                .await;
-            self.locks
-                .unlock(ino, locks::whole_file(LockClass::Record, lock_owner))
-                .boxed()
-                .await;
-            outcome = outcome.and(committed);
-        }
-        outcome
+        let unlocked = self.locker.flush(handle, open.inode(), lock_owner, caller);
+        outcome.and(unlocked.await)
     }
 
     pub(super) async fn fsync(&self, handle: u64) -> Result<(), Error> {
@@ -144,9 +125,14 @@ impl FileSynchronizer {
         stalled
     }
 
-    pub(super) async fn syncfs(&self) -> Result<(), Error> {
+    /// Commits the write-behind log and all files but the hidden ones.
+    pub(super) async fn commit_visible(&self) -> Result<(), Error> {
         self.mount.client().drain_log().await?;
-        commit_files(self.inodes.dirty()).await?;
+        commit_files(self.inodes.dirty()).await
+    }
+
+    pub(super) async fn syncfs(&self) -> Result<(), Error> {
+        self.commit_visible().await?;
         // The kernel also sends this request for sync(2), which ignores errors. So a loss is
         // reported, but stays unacknowledged until an fsync(2).
         self.inodes.deferred().peek_error()?;
@@ -161,21 +147,15 @@ impl FileSynchronizer {
                 _ => {}
             }
         }
-        self.mount.client().drain_log().await?;
-        commit_files(self.inodes.dirty()).await?;
+        self.commit_visible().await?;
         self.mount.client().wait_for_salvage().await?;
         self.inodes.deferred().peek_error()
     }
 
     pub(super) async fn release(&self, handle: u64) {
-        match self.files.remove(handle) {
-            Some(open) => {
-                open.confirm_pages();
-                self.close_handle(handle, &open).await;
-            }
-            // The process that served the mount before a takeover may have died between closing the
-            // handle and releasing its locks.
-            None => self.locks.release_handle(handle).boxed().await,
+        if let Some(open) = self.files.remove(handle) {
+            open.confirm_pages();
+            self.close_handle(handle, &open).await;
         }
     }
 
@@ -197,109 +177,18 @@ impl FileSynchronizer {
 
     async fn close_handle(&self, handle: u64, open: &FileHandle) {
         let inode = open.inode();
-        let _closing = self.locks.begin_close(handle, inode.ino());
+        let releasing = self.locker.begin_release(handle, inode.ino());
         let mut outcome = Ok(());
         if inode.remove_handle(handle) {
-            outcome = inode
-                .commit_or_log(FileEvent::Release, None)
-                .await;
+            outcome = inode.commit_or_log(FileEvent::Release, None).await;
         }
-        if self.locks.has_handle(handle) {
-            let drained = self.mount.client().drain_log().await.map_err(Error::from);
-            let committed = inode
-                .commit(FileEvent::SyncVisible, None)
-                .await;
-            outcome = outcome.and(drained).and(committed);
-            self.locks.release_handle(handle).boxed().await;
+        if let Some(releasing) = releasing {
+            let released = self.locker.release(releasing, handle, inode);
+            outcome = outcome.and(released.boxed().await);
         }
         if let Err(error) = outcome {
             tracing::warn!(ino = inode.ino().0, %error, "cannot commit a file at its last close");
         }
-    }
-
-    pub(super) async fn lock(
-        &self,
-        handle: u64,
-        ino: InodeId,
-        request: LockRequest,
-        wait: LockWait,
-        cancelled: &AtomicBool,
-    ) -> Result<(), Error> {
-        // Directories are locked by the kernel, so every handle here is a file's.
-        let open = self.files.resolve(handle)?;
-        open.inode().check_failure();
-        open.inode().report(handle, Syscall::Lock)?;
-        // Commit a new file before locking it. Until its first commit, the file's name is only
-        // reserved at the leader. A lock survives a crash of this process, but that reservation
-        // does not. Another mount could then create the name again and lock a different inode.
-        if open.access() != Access::Read && open.inode().is_new() {
-            open.inode()
-                .commit(FileEvent::Sync, Some(handle))
-                .await?;
-        }
-        let client = self.mount.client();
-        if request.kind == LockMode::Shared && client.locks().has_exclusive_lock(ino, request) {
-            self.commit_for_unlock(handle, &open, unlock_event(&open))
-                .await?;
-        }
-        let grant = self
-            .locks
-            .lock(handle, ino, request, wait, cancelled)
-            .boxed()
-            .await?;
-        // If the refresh fails, the lock is kept until unlock or close. Undoing it could release a
-        // part of the range that the owner held before this call.
-        let inode = open.inode();
-        if inode.state() == FileState::Unnamed {
-            return Ok(());
-        }
-        refresh::revalidate(inode, grant.attr).await?;
-        inode.kernel_file().update(inode.file().await?).await;
-        Ok(())
-    }
-
-    pub(super) async fn test_lock(
-        &self,
-        ino: InodeId,
-        request: LockRequest,
-    ) -> Result<Option<Lock>, Error> {
-        self.locks.test(ino, request).boxed().await
-    }
-
-    pub(super) async fn unlock(
-        &self,
-        handle: u64,
-        ino: InodeId,
-        request: LockRequest,
-    ) -> Result<(), Error> {
-        let outcome = match self.files.resolve(handle) {
-            Ok(open) => {
-                self.commit_for_unlock(handle, &open, unlock_event(&open))
-                    .await
-            }
-            Err(error) => Err(error),
-        };
-        self.locks.unlock(ino, request).boxed().await;
-        outcome
-    }
-
-    /// Commits what the next holder of a lock must see. Sticky errors are left for fsync(2) and
-    /// close(2), because few applications check the result of an unlock.
-    async fn commit_for_unlock(
-        &self,
-        handle: u64,
-        open: &FileHandle,
-        event: FileEvent,
-    ) -> Result<(), Error> {
-        self.mount.client().drain_log().await?;
-        open.inode()
-            .commit(event, Some(handle))
-            .await
-    }
-
-    /// See [`LockTable::inherit`].
-    pub(super) fn inherit_lock(&self, handle: u64, owner: LockOwnerKey, entry: CheckpointEntry) {
-        self.locks.inherit(handle, owner, entry);
     }
 }
 
@@ -311,13 +200,4 @@ async fn commit_files(inodes: Vec<Arc<OpenInode>>) -> Result<(), Error> {
     }
     let outcomes: Vec<_> = stream::iter(commits).buffered(COMMITS_MAX).collect().await;
     outcomes.into_iter().collect()
-}
-
-/// The event for an unlock through `open`. An unlock by a reader must not commit a private file,
-/// which a writer has created or truncated and other mounts do not see yet.
-fn unlock_event(open: &FileHandle) -> FileEvent {
-    match open.access() {
-        Access::Read => FileEvent::SyncVisible,
-        Access::Write | Access::Append => FileEvent::Sync,
-    }
 }

@@ -57,7 +57,10 @@ pub(crate) enum Step {
     /// Invalidate all pages, and then call [`FileView::pages_dropped`].
     DropPages,
     /// Extend the size, which is at least `from` bytes, and then call [`FileView::size_extended`].
-    Extend { from: u64, to: u64 },
+    Extend {
+        from: u64,
+        to: u64,
+    },
 }
 
 /// What to do with a READ for the page cache that has reached the end of the file.
@@ -450,7 +453,9 @@ impl FileView {
     /// Whether a read through an open descriptor may get an outdated page or too small a size.
     pub(crate) fn is_behind(&self) -> bool {
         self.opened_epoch.is_some()
-            && (self.has_readable_pages_before(self.epoch) || self.is_undersized() || self.is_padding())
+            && (self.has_readable_pages_before(self.epoch)
+                || self.is_undersized()
+                || self.is_padding())
     }
 
     /// Whether another mount may have made the file grow beyond the kernel's size.

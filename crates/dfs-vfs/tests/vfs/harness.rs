@@ -311,12 +311,10 @@ impl File<'_> {
     }
 
     pub(crate) async fn unlock(&self, class: LockClass) -> Result<(), Error> {
-        self.fs
-            .unlock(self.handle, self.ino, self.lock_request(class))
-            .await
+        self.fs.unlock(self.handle, self.lock_request(class)).await
     }
 
-    fn lock_request(&self, class: LockClass) -> LockRequest {
+    pub(crate) fn lock_request(&self, class: LockClass) -> LockRequest {
         LockRequest {
             class,
             owner: self.handle,

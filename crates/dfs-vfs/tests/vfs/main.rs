@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
 mod harness;
+mod locks;
 mod names;
 mod page_cache;
 mod rules;

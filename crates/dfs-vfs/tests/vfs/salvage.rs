@@ -197,3 +197,27 @@ async fn data_of_a_close_that_times_out_is_saved_after_the_outage() {
     );
     assert!(mount.list(ROOT).await.is_empty());
 }
+
+#[tokio::test]
+async fn hidden_file_in_a_directory_that_another_mount_removes_is_saved() {
+    let cluster = LocalCluster::start().await;
+    let hiding = dfs_vfs::MountOptions {
+        visibility: dfs_vfs::Visibility::Commit,
+        ..options()
+    };
+    let mount = Mount::with(&cluster, hiding).await;
+    let other = Mount::new(&cluster).await;
+    // The creator of a directory reserves names under its exclusive lease, and others at the leader.
+    for (creator, name, flags) in [(&mount, "f", 0), (&other, "g", 0), (&mount, "h", O_EXCL)] {
+        let dir = creator.mkdir(ROOT, b"d", 0o755, ROOT_USER).await.unwrap();
+        let file = mount.create_as(dir.attr.ino, name, 0o644, O_WRONLY | flags, ROOT_USER);
+        let file = file.await.unwrap();
+        file.pwrite(0, "data").await.unwrap();
+        other.rmdir(ROOT, b"d", ROOT_USER).await.unwrap();
+        assert_ne!(errno(file.close().await), 0);
+    }
+    assert_eq!(
+        salvaged(&cluster, &mount).await,
+        expected(&[("/f", "data"), ("/g", "data"), ("/h", "data")])
+    );
+}

@@ -17,7 +17,7 @@ use dfs_lease::{
 use dfs_proto::{
     footprint::{Atomicity, Footprint},
     status::RpcError,
-    v1::LogHealth,
+    v1::{self, LogHealth},
 };
 use dfs_raft::ChangeObserver;
 use dfs_types::{CredentialId, InodeId, SessionId, SubvolumeId};
@@ -27,6 +27,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
+use super::lock_queries::{LockAnswer, LockQueries};
 use crate::leader::{LeaderError, clients::health::ClientHealth, term::LeaderTerm};
 
 /// A client's long poll, which acknowledges recalls, renews its lease term, and waits for further
@@ -43,6 +44,8 @@ pub(crate) struct LeaseRenewal {
     pub(crate) previous_term: Duration,
     /// Maximum time to wait for a recall.
     pub(crate) wait: Duration,
+    /// `None` if the client answers no lock queries.
+    pub(crate) lock_answers: Option<v1::LockAnswers>,
 }
 
 /// The response to a [`LeaseRenewal`].
@@ -50,6 +53,7 @@ pub(crate) struct RenewalOutcome {
     pub(crate) holder: HolderId,
     pub(crate) batch: RecallBatch,
     pub(crate) has_term: bool,
+    pub(crate) lock_queries: Vec<v1::LockQuery>,
 }
 
 struct LeaseManagerState {
@@ -58,6 +62,7 @@ struct LeaseManagerState {
     polls: BTreeMap<HolderId, Weak<Notify>>,
     /// What each session has last reported about itself.
     health: BTreeMap<SessionId, ClientHealth>,
+    lock_queries: LockQueries,
 }
 
 /// The leases of all clients.
@@ -125,6 +130,7 @@ impl LeaseManager {
                 table,
                 polls: BTreeMap::new(),
                 health: BTreeMap::new(),
+                lock_queries: LockQueries::default(),
             }),
             acknowledged: Notify::new(),
         });
@@ -160,11 +166,21 @@ impl LeaseManager {
             // The holder has been retired. The client's retry registers a new one.
             let batch = batch.ok_or(LeaderError::HolderRetired)?;
             let is_new = renewal.holder != Some(holder);
-            if is_new || !batch.recalls.is_empty() || Instant::now() >= deadline {
+            let lock_queries = match &renewal.lock_answers {
+                Some(answers) => {
+                    let seen = if is_new { 0 } else { answers.seen };
+                    let state = self.state.lock();
+                    state.lock_queries.after(renewal.owner.session, seen)
+                }
+                None => Vec::new(),
+            };
+            let has_news = is_new || !batch.recalls.is_empty() || !lock_queries.is_empty();
+            if has_news || Instant::now() >= deadline {
                 return Ok(RenewalOutcome {
                     holder,
                     has_term: has_term && batch.is_complete,
                     batch,
+                    lock_queries,
                 });
             }
             tokio::select! {
@@ -181,7 +197,12 @@ impl LeaseManager {
     fn register(&self, renewal: &LeaseRenewal, wakeup: &Arc<Notify>) -> (HolderId, bool) {
         let mut locked = self.lock();
         let now = locked.now;
-        let LeaseManagerState { table, polls, .. } = &mut *locked.state;
+        let LeaseManagerState {
+            table,
+            polls,
+            lock_queries,
+            ..
+        } = &mut *locked.state;
         let holder = table.register(renewal.owner, renewal.holder, now + renewal.previous_term);
         table.record_contact(renewal.owner.session, now);
         if renewal.holder == Some(holder) {
@@ -190,8 +211,39 @@ impl LeaseManager {
                 table.release(holder, *dir);
             }
         }
+        if let Some(wire) = &renewal.lock_answers {
+            // The answers of another holder id may be for the queries of another leader.
+            let is_known = renewal.holder == Some(holder);
+            let answers = if is_known { &wire.answers[..] } else { &[] };
+            lock_queries.record_poll(renewal.owner.session, answers);
+        }
         polls.insert(holder, Arc::downgrade(wakeup));
         (holder, renewal.wants_term && table.begin_term(holder, now))
+    }
+
+    /// Asks `session` whether it is releasing its locks on `ino`. Returns `None` if there is no
+    /// answer by `deadline`, and at once if none is to be expected.
+    pub(crate) async fn query_locks(
+        &self,
+        session: SessionId,
+        ino: InodeId,
+        deadline: Instant,
+    ) -> Option<LockAnswer> {
+        let answer = {
+            let mut state = self.state.lock();
+            let holder = state.table.holder_of(session)?;
+            let answer = state.lock_queries.ask(session, ino)?;
+            if let Some(poll) = state.polls.get(&holder).and_then(Weak::upgrade) {
+                poll.notify_one();
+            }
+            answer
+        };
+        let answer = timeout_at(deadline, answer).await;
+        if answer.is_err() {
+            tracing::debug!(%session, %ino, "the holder of a lock has not answered a query");
+            self.state.lock().lock_queries.record_silence(session);
+        }
+        answer.ok()?.ok()
     }
 
     /// Ends the lease of `holder` on a directory.
@@ -511,6 +563,7 @@ impl LeaseManager {
             let has_session = |id| metadata.cluster().session(id).is_some();
             state.table.tick(has_session, now);
             state.health.retain(|id, _| has_session(*id));
+            state.lock_queries.prune(has_session);
         });
         state.polls.retain(|_, poll| poll.strong_count() > 0);
     }

@@ -196,6 +196,7 @@ pub(crate) async fn handle_renew_leases(
         wants_term: request.wants_term,
         previous_term: Duration::from_millis(request.previous_term_ms).min(LEASE_TERM),
         wait: Duration::from_millis(request.wait_ms).min(WAIT_MAX),
+        lock_answers: request.lock_answers,
     };
     let mut outcome = leader.leases().renew(renewal).await?;
     let unlisted = unlisted_directories(service, caller, &outcome.batch.recalls).await?;
@@ -214,6 +215,7 @@ pub(crate) async fn handle_renew_leases(
         recalls: outcome.batch.recalls.iter().map(Into::into).collect(),
         position: outcome.batch.position,
         has_term: outcome.has_term,
+        lock_queries: outcome.lock_queries,
     })
 }
 

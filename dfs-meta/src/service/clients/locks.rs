@@ -1,15 +1,22 @@
 //! File locks.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use dfs_fsm::AccessChecker;
 use dfs_proto::{convert, status::RpcError, v1};
 use dfs_rpc::security::Caller;
-use dfs_types::{ErrorCode, InodeId, SessionId, lock::LockMode};
+use dfs_types::{
+    ErrorCode, InodeId, SessionId,
+    lock::{Lock, LockMode},
+};
+use tokio::time::Instant;
 
 use super::logged_changes;
 use crate::{
-    leader::clients::locks::LockDecision,
+    leader::{
+        Leader,
+        clients::{lock_queries::LockAnswer, locks::LockDecision},
+    },
     service::{MetaService, invalid, security::access},
 };
 
@@ -61,9 +68,18 @@ pub(crate) async fn handle_lock(
             .run(credential, 0, locks.mark(session))
             .await?;
     }
-    let decision = locks.lock(ino, lock, request.epoch, timeout).await?;
+    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    let mut decision = locks.lock(ino, lock, request.epoch, timeout).await?;
+    let mut answer = None;
+    if timeout.is_zero() {
+        (decision, answer) =
+            ask_holders(&leader, ino, lock, request.epoch, decision, deadline).await?;
+    }
     if decision != LockDecision::Applied {
-        return Ok(response(ino, decision));
+        return Ok(v1::LockResponse {
+            is_releasing: answer == Some(LockAnswer::Releasing),
+            ..response(ino, decision)
+        });
     }
     // Return the file's attributes, because the new holder of the lock must see all earlier
     // commits. If its cache is current, they save it a request. The lock is already granted, so a
@@ -79,6 +95,36 @@ pub(crate) async fn handle_lock(
         attr: attr.ok().and_then(Result::ok).map(|attr| (&attr).into()),
         ..response(ino, decision)
     })
+}
+
+/// Repeats a non-blocking request with the result `decision` after asking each session whose lock
+/// conflicts with it, once. Returns the final result, and the answer of the session that it
+/// conflicts with.
+async fn ask_holders(
+    leader: &Leader,
+    ino: InodeId,
+    lock: Lock,
+    epoch: u64,
+    mut decision: LockDecision,
+    deadline: Instant,
+) -> Result<(LockDecision, Option<LockAnswer>), RpcError> {
+    // A client waits for its own releases by itself.
+    let mut answers = BTreeMap::from([(lock.owner.session, None)]);
+    while let LockDecision::Conflict(held) = decision
+        && Instant::now() < deadline
+    {
+        let holder = held.owner.session;
+        if let Some(answer) = answers.get(&holder) {
+            return Ok((decision, *answer));
+        }
+        let answer = leader.leases().query_locks(holder, ino, deadline).await;
+        answers.insert(holder, answer);
+        decision = leader
+            .locks()
+            .lock(ino, lock, epoch, Duration::ZERO)
+            .await?;
+    }
+    Ok((decision, None))
 }
 
 async fn check_lock(

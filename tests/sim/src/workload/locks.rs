@@ -1,5 +1,7 @@
 //! The lock workload. Every client increments one counter under an exclusive lock, so no value may
-//! be acknowledged twice, even if a holder freezes until its session has expired.
+//! be acknowledged twice, even if a holder freezes until its session has expired. Half of the
+//! increments unlock before they sync, so the lock must outlast a commit that stalls. A request that
+//! conflicts makes the leader query the holder's mount.
 
 use std::{
     collections::BTreeSet,
@@ -116,7 +118,12 @@ impl LockClient {
         sleep(hold_time).await;
         let is_own = |reader: &mut String| *reader == self.name;
         self.shared.lock().locked_counter.reader.take_if(is_own);
-        match self.write(handle, value).await {
+        let written = if hold_time.as_millis().is_multiple_of(2) {
+            self.write(handle, value).await
+        } else {
+            self.write_and_unlock(handle, value).await
+        };
+        match written {
             Err(_) if self.defect == Some(Defect::LockNotFenced) => {
                 self.write_anyway(value).await?
             }
@@ -144,6 +151,15 @@ impl LockClient {
 
     async fn write(&self, handle: u64, value: u64) -> Result<(), Error> {
         self.mount.write_at(handle, 0, &value.to_le_bytes()).await?;
+        self.mount.fs.fsync(handle).await
+    }
+
+    async fn write_and_unlock(&self, handle: u64, value: u64) -> Result<(), Error> {
+        self.mount.write_at(handle, 0, &value.to_le_bytes()).await?;
+        // After a failed unlock, fsync still decides whether the increment counts.
+        if let Err(error) = self.mount.fs.unlock(handle, WHOLE_FILE).await {
+            trace(&format!("{} cannot unlock: {error}", self.name));
+        }
         self.mount.fs.fsync(handle).await
     }
 

@@ -56,10 +56,7 @@ pub(super) fn last_close_releases_flock(case: &mut Case) -> Result<()> {
         flock(&contender, FlockOperation::NonBlockingLockExclusive),
     )?;
     drop(second);
-    // The kernel releases files in the background.
-    wait::until("the lock is free", || {
-        flock(&contender, FlockOperation::NonBlockingLockExclusive).is_ok()
-    })?;
+    flock(&contender, FlockOperation::NonBlockingLockExclusive)?;
     drop(contender);
     case.finish([mount])
 }

@@ -121,8 +121,7 @@ fn concurrent_create_and_lock_has_one_winner() -> Result<()> {
             libc::EAGAIN | libc::EACCES
         ));
         drop(first);
-        // A lock is released a moment after its file is closed.
-        wait::until("the lock is free", || lock(&second, use_flock).is_ok())?;
+        lock(&second, use_flock)?;
         // Both create the file before either has locked it.
         for round in 0..10 {
             let name = format!("together-{use_flock}-{round}");
@@ -371,7 +370,7 @@ fn process_that_lost_an_exclusive_lock_changes_nothing_until_it_unlocks() -> Res
     // A child of the holder, as under flock(1), opens the locked file for itself.
     ensure!(files::sh("echo stale > \"$1\"", &[&one.join("f")]).is_err());
     ensure!(fs::read(two.join("f"))? == [0; 100]);
-    files::sh("echo unrelated > \"$1\"", &[&one.join("other")])?;
+    ensure!(files::sh("echo stale > \"$1\"", &[&journal]).is_err());
 
     flock(&holder, libc::LOCK_UN)?;
     fs::remove_file(&journal)?;

@@ -62,18 +62,19 @@ fn a_replaced_name_is_never_missing() -> Result<()> {
 }
 
 #[test]
-fn directory_with_uncommitted_file_is_not_removed() -> Result<()> {
+fn hidden_file_keeps_only_its_own_mount_from_removing_the_directory() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let writer = cluster.mount()?;
+    let writer = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     fs::create_dir(writer.join("d"))?;
+    fs::create_dir(writer.join("empty"))?;
     let mut file = File::create(writer.join("d/new"))?;
     file.write_all(b"x")?;
-    ensure!(fs::metadata(other.join("d")).is_ok());
-    let errno = files::errno(fs::remove_dir(other.join("d")));
-    ensure!(errno == libc::ENOTEMPTY, "errno {errno}");
-    files::close(file)?;
-    ensure!(fs::read(writer.join("d/new"))? == b"x");
+    ensure!(files::errno(fs::remove_dir(writer.join("d"))) == libc::ENOTEMPTY);
+    ensure!(files::errno(fs::rename(writer.join("empty"), writer.join("d"))) == libc::ENOTEMPTY);
+    fs::remove_dir(other.join("d"))?;
+    ensure!(files::close(file).is_err());
+    ensure!(!writer.join("d").exists());
     cluster.finish([writer, other])
 }
 

@@ -146,6 +146,7 @@ fn directory_that_was_claimed_in_advance_stays_coherent() -> Result<()> {
     ensure!(!theirs.join("2").exists());
     files::write(&theirs.join("5/committed"), b"")?;
     let open = File::create_new(theirs.join("6/open"))?;
+    open.sync_all()?;
     for name in ["5", "6"] {
         let refused = fs::remove_dir(ours.join(name)).err();
         ensure!(refused.and_then(|error| error.raw_os_error()) == Some(libc::ENOTEMPTY));

@@ -3,26 +3,43 @@
 //! Invariant: a loss is recorded before its session is marked as lost. Whoever obtains a later
 //! session, and then consults this record, therefore sees the loss.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use dfs_types::{
     InodeId,
-    lock::{Lock, LockMode},
+    lock::{Lock, LockClass, LockMode},
 };
 use parking_lot::Mutex;
 
-use crate::{CallingThread, Error};
+use crate::{CallingThread, Error, LockHolder};
+
+/// Maximum number of remembered holders of lost locks. The holders of earlier losses count as
+/// unidentified.
+const HOLDERS_MAX: usize = 4096;
+
+/// See [`LockClient::mark_closed`](crate::LockClient::mark_closed).
+#[derive(Debug)]
+pub struct ClosedOwner {
+    _key: Arc<(InodeId, u64)>,
+}
 
 /// A position in the sequence of a client's lock losses. The default precedes all of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct LockLossCursor(u64);
 
 /// How the losses after a [`LockLossCursor`] affect one file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum LockLoss {
     None,
-    /// An exclusive lock on another file was lost. It may have protected this file too.
-    OtherFile,
+    /// These holders have lost exclusive locks on other files, which may have protected their
+    /// changes of this file too.
+    OtherFile(Vec<LockHolder>),
     ThisFile,
 }
 
@@ -36,8 +53,34 @@ pub(crate) struct LostLocks {
 #[derive(Debug, Default)]
 struct LostLocksState {
     unreleased: Vec<LostLock>,
-    /// The position after the latest loss of an exclusive lock, released or not.
-    last_exclusive: LockLossCursor,
+    /// The holders of lost exclusive locks, released or not, each with the position after its loss.
+    /// Oldest first.
+    holders: VecDeque<(LockLossCursor, LockHolder)>,
+    /// The files and owners of the [`ClosedOwner`]s.
+    closed: Vec<Weak<(InodeId, u64)>>,
+}
+
+impl LostLocksState {
+    fn holder_of(&self, ino: InodeId, lock: &Lock) -> LockHolder {
+        let holder = LockHolder::of(lock.pid);
+        let mut closed = self.closed.iter().filter_map(Weak::upgrade);
+        if lock.class == LockClass::Flock && !closed.any(|key| *key == (ino, lock.owner.number)) {
+            holder.while_open()
+        } else {
+            holder
+        }
+    }
+
+    fn add_holder(&mut self, position: LockLossCursor, holder: LockHolder) {
+        if self.holders.back() == Some(&(position, holder)) {
+            return;
+        }
+        self.holders.push_back((position, holder));
+        if self.holders.len() > HOLDERS_MAX {
+            self.holders.pop_front();
+            self.holders[0].1 = LockHolder::Unidentified;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -58,7 +101,8 @@ impl LostLocks {
         let position = LockLossCursor(self.count.fetch_add(1, Ordering::AcqRel) + 1);
         for &(ino, lock) in locks {
             if lock.kind == LockMode::Exclusive {
-                state.last_exclusive = position;
+                let holder = state.holder_of(ino, &lock);
+                state.add_holder(position, holder);
             }
             state.unreleased.push(LostLock {
                 ino,
@@ -66,6 +110,14 @@ impl LostLocks {
                 position,
             });
         }
+    }
+
+    pub(crate) fn mark_closed(&self, ino: InodeId, owner: u64) -> ClosedOwner {
+        let key = Arc::new((ino, owner));
+        let closed = &mut self.state.lock().closed;
+        closed.retain(|key| key.strong_count() > 0);
+        closed.push(Arc::downgrade(&key));
+        ClosedOwner { _key: key }
     }
 
     /// Forgets the lost locks on `ino` for which `is_released` holds. Returns whether there were
@@ -98,11 +150,16 @@ impl LostLocks {
         let start = std::mem::replace(cursor, self.end());
         let mut unreleased = state.unreleased.iter();
         if unreleased.any(|lost| lost.ino == ino && lost.position > start) {
-            LockLoss::ThisFile
-        } else if state.last_exclusive > start {
-            LockLoss::OtherFile
-        } else {
+            return LockLoss::ThisFile;
+        }
+        let losses = state.holders.iter().rev();
+        let holders: Vec<_> = losses
+            .map_while(|(position, holder)| (*position > start).then_some(*holder))
+            .collect();
+        if holders.is_empty() {
             LockLoss::None
+        } else {
+            LockLoss::OtherFile(holders)
         }
     }
 
@@ -112,8 +169,7 @@ impl LostLocks {
     ///
     /// # Errors
     /// [`Error::LockLost`] if an exclusive lock is lost and not released, and either belongs to the
-    /// caller's process or is on `file`. The second case stops a child process of the lock's holder
-    /// that has opened the file by itself.
+    /// caller's process or to an ancestor of it, or is on `file`.
     pub(crate) fn check_caller(
         &self,
         caller: Option<CallingThread>,
@@ -127,7 +183,7 @@ impl LostLocks {
             .unreleased
             .iter()
             .filter(|lost| lost.lock.kind == LockMode::Exclusive)
-            .find(|lost| Some(lost.ino) == file || caller.belongs_to(lost.lock.pid))
+            .find(|lost| Some(lost.ino) == file || caller.descends_from(lost.lock.pid))
             .map_or(Ok(()), |lost| Err(Error::LockLost { ino: lost.ino }))
     }
 }

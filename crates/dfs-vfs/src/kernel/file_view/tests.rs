@@ -125,7 +125,10 @@ fn read_of_unknown_age_is_padded_and_its_page_dropped_again() {
     file.remote_commit(100);
     let read = file.request(0..8192);
     assert_eq!(file.short_read(&read), ShortRead::Pad(6000));
-    assert_eq!(file.view.short_read(&read, 6000, file.now), ShortRead::Reply);
+    assert_eq!(
+        file.view.short_read(&read, 6000, file.now),
+        ShortRead::Reply
+    );
 
     assert_eq!(file.step(), Step::DropPages);
     assert_eq!(file.short_read(&read), ShortRead::Pad(6000));

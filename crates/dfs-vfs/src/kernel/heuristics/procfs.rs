@@ -1,7 +1,7 @@
 //! Reads facts about a caller from `/proc`, because its FUSE request does not carry them: its
-//! supplementary groups, the system call that it is in, and whether it is closing a file because a
-//! signal has killed it. The last question is asked only for hidden files (rule F3 in
-//! `docs/semantics.md`).
+//! supplementary groups, its mappings, the system call that it is in, and whether it is closing a
+//! file because a signal has killed it. The last question is asked only for hidden files (rule F3
+//! in `docs/semantics.md`).
 //!
 //! An exiting process still exists while its descriptors are flushed, and `/proc/PID/stat` shows
 //! PF_EXITING and its future wait status (proc(5), fields 9 and 52; PF_EXITING is defined in
@@ -117,13 +117,22 @@ fn parse_path_call(line: &str) -> Option<LookupIntent> {
     )
 }
 
-/// Returns the process of the thread `pid`, or `pid` itself if the thread cannot be inspected.
-pub(crate) fn process_of(pid: u32) -> u32 {
-    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    String::from_utf8_lossy_owned(status)
-        .lines()
-        .find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
-        .unwrap_or(pid)
+/// Whether the process `pid` has a writable shared mapping of a file with the inode number `number`,
+/// or cannot be inspected. Blocks while the process changes its mappings or is in execve(2).
+pub(crate) fn may_map_for_writing(pid: u32, number: u64) -> bool {
+    // The list is empty if the main thread has exited.
+    fs::read(format!("/proc/{pid}/maps")).map_or(true, |maps| {
+        maps.is_empty() || shows_writable_mapping(&String::from_utf8_lossy(&maps), number)
+    })
+}
+
+/// Parses the lines of proc_pid_maps(5): addresses, permissions, offset, device, inode and path.
+fn shows_writable_mapping(maps: &str, number: u64) -> bool {
+    maps.lines().any(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        matches!(fields.nth(1).map(str::as_bytes), Some([_, b'w', _, b's']))
+            && fields.nth(2).is_some_and(|ino| ino.parse() == Ok(number))
+    })
 }
 
 fn shows_kill(stat: &str) -> bool {

@@ -23,11 +23,13 @@
 //! opposite order, a mutation could be applied and unlock its name in between, and the name would
 //! seem free.
 //!
-//! # Removed trees
+//! # Removed directories
 //!
-//! `RemoveTree` ignores the reservations below its directory, as `rm -r` ignores open files. No
-//! name can be reserved there afterwards, and the first commit of a reserved file fails with
-//! `NotFound`.
+//! A client cannot list the reservations of other sessions, so they do not keep it from removing a
+//! directory. `RemoveTree` ignores the session's own reservations too. No name can be reserved there
+//! afterwards, and the first commit of a reserved file fails with `NotFound`. The removals that no
+//! user has asked for spare a directory with any reservation: those of the leader, and the
+//! conditional ones with which the S3 gateway prunes empty directories.
 //!
 //! # Renewals
 //!
@@ -474,7 +476,9 @@ impl ReservationTable {
             .map(|checker| checker.permitted_part(footprint, |ino| self.holds(session, ino)));
         let footprint = permitted.as_ref().unwrap_or(footprint);
         let user = RemovingUser::new(metadata, session, mutation.caller_uid);
-        let (conditions, targets) = NameCondition::of(metadata, footprint, user);
+        let is_pruning = matches!(&mutation.op, Op::Rmdir(op) if op.expected_ino != 0);
+        let holder = (!is_pruning).then_some(session);
+        let (conditions, targets) = NameCondition::of(metadata, footprint, user, holder);
         if targets.iter().any(|target| self.locked.is_proposed(target)) {
             return Attempt::Blocked;
         }
@@ -535,7 +539,7 @@ impl ReservationTable {
         locks: &mut MutationLocks,
     ) -> Attempt<Vec<DentryName>> {
         let root = RemovingUser::new(metadata, LEADER_SESSION, 0);
-        let (mut conditions, targets) = NameCondition::of(metadata, footprint, root);
+        let (mut conditions, targets) = NameCondition::of(metadata, footprint, root, None);
         if self.is_recovering() || targets.iter().any(|target| self.locked.is_proposed(target)) {
             return Attempt::Blocked;
         }
@@ -569,8 +573,9 @@ impl ReservationTable {
             NameCondition::Unreserved => self
                 .live_reservation(metadata, entry)
                 .map(|_| ErrorCode::AlreadyExists),
-            NameCondition::NothingReservedIn(dir) => self
+            NameCondition::NothingReservedIn { dir, holder } => self
                 .names_in(dir)
+                .filter(|name| holder.is_none_or(|holder| name.holders.contains(&holder)))
                 .any(|name| is_live(metadata, &name.reservation))
                 .then_some(ErrorCode::NotEmpty),
         };
@@ -703,10 +708,9 @@ impl ReservationTable {
     }
 
     /// Makes the changes of a batch fail that conflict with other sessions' reservations, by
-    /// invalidating their claims. A change conflicts if it uses a reserved name, or removes a
-    /// directory that contains one. Only the directories that the `permitted` part of the footprint
-    /// claims are checked, so that the outcome does not reveal names in directories that the
-    /// credential cannot reach.
+    /// invalidating their claims. A change conflicts if it uses a reserved name. Only the
+    /// directories that the `permitted` part of the footprint claims are checked, so that the
+    /// outcome does not reveal names in directories that the credential cannot reach.
     fn break_contested_claims(
         &self,
         metadata: &MetaState,
@@ -726,12 +730,6 @@ impl ReservationTable {
         let mut files = batch.files.iter();
         for change in &mut batch.changes {
             let conflicts = match change.op() {
-                // An `rmdir` claims the parent and the directory that it removes. Only a
-                // reservation in the latter conflicts.
-                Some(Op::Rmdir(op)) => change
-                    .directories
-                    .iter()
-                    .any(|dir| dir.ino != op.parent && contested.contains(&InodeId(dir.ino))),
                 Some(op) => Footprint::of(op)
                     .names()
                     .iter()
@@ -1121,17 +1119,22 @@ enum NameCondition {
     OwnedBy(RemovingUser),
     /// The name is not reserved.
     Unreserved,
-    /// The name refers to this directory, which must contain no reserved name.
-    NothingReservedIn(InodeId),
+    /// The name refers to the directory `dir`, which must contain no name that `holder` has
+    /// reserved. `None` stands for any session.
+    NothingReservedIn {
+        dir: InodeId,
+        holder: Option<SessionId>,
+    },
 }
 
 impl NameCondition {
     /// Returns the conditions of a mutation in the order in which they are checked, and the locks
-    /// under which they stay true until it is applied.
+    /// under which they stay true until it is applied. `holder` is for [`Self::NothingReservedIn`].
     fn of<'a>(
         metadata: &MetaState,
         footprint: &'a Footprint,
         user: RemovingUser,
+        holder: Option<SessionId>,
     ) -> (Vec<(&'a DentryName, Self)>, Vec<LockTarget>) {
         let claimed = footprint
             .claims()
@@ -1161,7 +1164,13 @@ impl NameCondition {
             {
                 targets.push(LockTarget::Directory(dir.ino));
                 if name.old == OldEntry::Removed {
-                    conditions.push((entry, Self::NothingReservedIn(dir.ino)));
+                    conditions.push((
+                        entry,
+                        Self::NothingReservedIn {
+                            dir: dir.ino,
+                            holder,
+                        },
+                    ));
                 }
             }
         }

@@ -534,22 +534,28 @@ fn barrier_releases_only_earlier_proposals() {
 }
 
 #[test]
-fn directory_with_reservations_cannot_be_removed() {
+fn only_own_reservations_keep_a_session_from_removing_a_directory() {
     let mut f = Fixture::new();
     let dir = f.make_dir("d");
     f.make_dir("empty");
     assert_eq!(f.exclusive(A, &claim_in(dir, "f", 2)), granted(2));
-    assert_eq!(f.run(B, rmdir("d")), Err(ErrorCode::NotEmpty));
-    assert_eq!(f.run(B, rename("empty", "d")), Err(ErrorCode::NotEmpty));
+    assert_eq!(f.run(A, rmdir("d")), Err(ErrorCode::NotEmpty));
+    assert_eq!(f.run(A, rename("empty", "d")), Err(ErrorCode::NotEmpty));
+    let pruning = Op::Rmdir(v1::Rmdir {
+        parent: ROOT.0,
+        name: "d".into(),
+        expected_ino: dir.0,
+        ..Default::default()
+    });
+    assert_eq!(f.run(B, pruning), Err(ErrorCode::NotEmpty));
     assert_eq!(f.run(B, rename("d", "d")), Ok(()));
 
     // The removal must not be checked against the directory that is about to be replaced.
     let in_flight = f.start(A, rename("d", "empty"));
     assert!(f.is_blocked(rmdir("empty")));
     f.finish(in_flight).expect("renames");
-    assert_eq!(f.run(B, rmdir("empty")), Err(ErrorCode::NotEmpty));
+    assert_eq!(f.run(A, rmdir("empty")), Err(ErrorCode::NotEmpty));
 
-    f.table.abandon(&f.metadata, A, InodeId(2));
     let in_flight = f.start(B, rmdir("empty"));
     assert_eq!(f.exclusive(A, &claim_in(dir, "g", 3)), Attempt::Blocked);
     f.finish(in_flight).expect("removes");

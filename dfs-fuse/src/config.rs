@@ -88,8 +88,8 @@ pub(crate) struct Args {
         default_value = "1"
     )]
     pub(crate) attr_timeout: DurationOrNone,
-    /// Interval between background commits of open files; 0 or none commits only on close, fsync
-    /// and unlock
+    /// Longest time until written data is committed; 0 or none commits only on close, fsync and
+    /// unlock
     #[arg(
         long,
         env = "DFS_COMMIT_INTERVAL",

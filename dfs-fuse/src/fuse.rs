@@ -238,7 +238,7 @@ impl FuseAdapter {
             ino: parent, pid, ..
         } = request.context();
         let work = self.changing(&[(parent, None)], work);
-        let lock_scope = self.lock_scope;
+        let features = self.features;
         let send = move |outcome: Result<(EntryReply, OpenReply), Errno>| match outcome {
             Ok((created, opened)) => {
                 let created = fs.assign_node(parent.0, created, pid);
@@ -248,7 +248,7 @@ impl FuseAdapter {
                     &convert::attr(&fs, &created.attr),
                     Generation(0),
                     FileHandle(opened.handle),
-                    convert::fopen_flags(opened, lock_scope),
+                    convert::fopen_flags(opened, features),
                 );
             }
             Err(errno) => reply.error(errno),
@@ -633,7 +633,7 @@ impl Filesystem for FuseAdapter {
             ReadMode::Direct if is_read_only => fuser::FopenFlags::FOPEN_DIRECT_IO,
             ReadMode::Direct | ReadMode::Buffered => fuser::FopenFlags::empty(),
         };
-        let lock_scope = self.lock_scope;
+        let features = self.features;
         let work = async move { fs.open(fs.inode(ino.0), mode, caller).await };
         let fs = Arc::clone(&self.fs);
         self.dispatcher.run_with_cleanup(
@@ -644,7 +644,7 @@ impl Filesystem for FuseAdapter {
             move |outcome| match outcome {
                 Ok(opened) => reply.opened(
                     FileHandle(opened.handle),
-                    convert::fopen_flags(opened, lock_scope) | mode_flags,
+                    convert::fopen_flags(opened, features) | mode_flags,
                 ),
                 Err(errno) => reply.error(stale_if_missing(errno)),
             },

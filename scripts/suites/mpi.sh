@@ -32,7 +32,7 @@ trap leave EXIT
 . "$dir/cluster/env"
 for host in 0 1; do
     mkdir "$dir/host-$host"
-    "$BIN/mount.dfs" dfs:/ "$dir/host-$host" -o "visibility=live,log_file=$dir/host-$host.log"
+    "$BIN/mount.dfs" dfs:/ "$dir/host-$host" -o "log_file=$dir/host-$host.log"
 done
 
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1

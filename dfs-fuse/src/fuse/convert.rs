@@ -9,8 +9,6 @@ use fuser::{
     TimeOrNow,
 };
 
-use super::LockScope;
-
 /// Block size reported by statfs(2), bytes.
 const SPACE_UNIT_BYTES: u64 = 4096;
 
@@ -140,13 +138,13 @@ pub(super) fn attr(fs: &FileSystem, attr: &Attr) -> FileAttr {
 }
 
 /// Open flags that select the page cache mode and whether the kernel sends FLUSH.
-pub(super) fn fopen_flags(opened: OpenReply, lock_scope: LockScope) -> FopenFlags {
+pub(super) fn fopen_flags(opened: OpenReply, features: fuser::InitFlags) -> FopenFlags {
     let pages = match opened.caching {
         CacheMode::Keep => FopenFlags::FOPEN_KEEP_CACHE,
         CacheMode::Drop => FopenFlags::empty(),
     };
     // Only FLUSH reports that a process has closed a descriptor, which ends its record locks.
-    if opened.needs_flush || lock_scope == LockScope::Cluster {
+    if opened.needs_flush || features.contains(fuser::InitFlags::FUSE_POSIX_LOCKS) {
         pages
     } else {
         pages | FopenFlags::FOPEN_NOFLUSH

@@ -29,10 +29,10 @@ use super::{
 };
 use crate::{
     channel::{FORMAT, MountInfo, ServerEvent, SupervisorChannel, TakeoverState},
-    config::{Args, OutagePolicy, Visibility},
+    config::{Args, Visibility},
     fuse::{
         Dispatcher, FuseAdapter, KernelNotifier, LockScope, ReadMode, ReplayPolicy, RequestPolicy,
-        TRANSFER_TIME_FACTOR, wanted_features,
+        wanted_features,
     },
     host, metrics,
     status::{self, ServerInfo, StatusSocket},

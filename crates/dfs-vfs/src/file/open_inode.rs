@@ -17,8 +17,8 @@ use std::{
 };
 
 use dfs_client::{
-    ClusterFile, CommitCallback, CommitMode, CommitOutcome, LayoutChange, LockHolder,
-    LockLossCursor, PinGuard,
+    CallingThread, ClusterFile, CommitCallback, CommitMode, CommitOutcome, LayoutChange,
+    LockHolder, LockLossCursor, PinGuard,
 };
 use dfs_lease::DentryName;
 use dfs_types::{Attr, ErrorCode, InodeId, SetAttr};
@@ -68,8 +68,8 @@ struct InodeState {
     checkpoint: Option<CheckpointEntry>,
     /// Number of changes of the content that are in progress.
     changes: usize,
-    /// The handle that began the latest change.
-    last_writer: Option<u64>,
+    /// The handle and the thread that began the latest change.
+    last_writer: Option<(u64, CallingThread)>,
     /// Number of times that the file has failed. An operation reads this counter when it begins. If
     /// the counter has changed when the operation fails, its data is already discarded, and it must
     /// not discard what has been written since.
@@ -497,7 +497,8 @@ impl OpenInode {
             return Err(Error::DataLost);
         }
         inner.changes += 1;
-        inner.last_writer = handle;
+        let thread = CallingThread::current().unwrap_or(CallingThread::UNKNOWN);
+        inner.last_writer = handle.map(|handle| (handle, thread));
         Ok(ContentChange {
             inode: self,
             file,
@@ -780,7 +781,7 @@ impl OpenInode {
             }
             // The kernel splits a large append into several requests. A commit between them would
             // let another mount's append land in the middle.
-            let mode = if self.has_appender_other_than(handle) {
+            let mode = if self.has_appender_other_than(None) {
                 self.complete_append_of(handle, file);
                 CommitMode::BetweenAppends
             } else {
@@ -792,12 +793,20 @@ impl OpenInode {
         commit.finish(outcome)
     }
 
-    /// Marks the last append as complete if it came through `handle`. The commit through that
-    /// handle would otherwise wait for a continuation that is not coming.
+    /// Marks the last append as complete if the calling process has made it through `handle`. The
+    /// commit would otherwise wait for a continuation that is not coming.
     fn complete_append_of(&self, handle: Option<u64>, file: &ClusterFile) {
-        // Keep the lock, so that no other handle begins an append between the check and the call.
+        // Keep the lock, so that no other append begins between the check and the call.
         let inner = self.inner.lock();
-        if handle.is_some() && inner.last_writer == handle {
+        let caller = CallingThread::current().unwrap_or(CallingThread::UNKNOWN);
+        let is_own = |(last, thread): (u64, CallingThread)| {
+            Some(last) == handle
+                && (thread == caller
+                    || thread
+                        .process()
+                        .is_none_or(|pid| caller.process() == Some(pid)))
+        };
+        if inner.last_writer.is_some_and(is_own) {
             file.complete_append();
         }
     }

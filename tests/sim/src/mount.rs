@@ -1,12 +1,14 @@
 //! A mount without a kernel: the sequences of [`FileSystem`] calls that system calls cause.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use dfs_client::{Client, Credentials, ErrorCode, LookupIntent, Options};
 use dfs_rpc::backoff::BackoffPolicy;
 use dfs_types::InodeId;
-use dfs_vfs::{Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, WriteOffset};
-use parking_lot::Mutex;
+use dfs_vfs::{
+    Caller, CheckpointLog, Error, FileSystem, MountOptions, OpenMode, Visibility, WriteOffset,
+};
+use tokio::time::sleep;
 
 /// The process that makes all requests.
 pub(crate) const CALLER: Caller = Caller {
@@ -18,6 +20,8 @@ pub(crate) const CALLER: Caller = Caller {
 };
 /// No file of the workload is larger, in bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 8 << 20;
+/// Pause before a commit that has missed its deadline is awaited again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of reading a whole file.
 pub(crate) struct FileContent {
@@ -50,13 +54,22 @@ pub(crate) fn is_lack_of_space(error: &Error) -> bool {
     matches!(error.errno(), libc::ENOSPC | libc::EDQUOT)
 }
 
+/// Whether a mount keeps the data of a commit that has failed with `error`, and commits it later.
+pub(crate) fn keeps_data(error: &Error) -> bool {
+    match error {
+        Error::TimedOut(_) | Error::Cluster(dfs_client::Error::Stalled { .. }) => true,
+        Error::Cluster(cause) if cause.code().is_retryable() => true,
+        Error::Cluster(cause) if cause.code() == ErrorCode::TimedOut => true,
+        _ => error.errno() == libc::ENOSPC,
+    }
+}
+
 /// A file system and its connection to the cluster.
 #[derive(Clone)]
 pub(crate) struct Mount {
     pub(crate) client: Client,
     pub(crate) fs: Arc<FileSystem>,
-    /// The handles through which a write has found no space.
-    refused_handles: Arc<Mutex<BTreeSet<u64>>>,
+    pub(crate) visibility: Visibility,
 }
 
 impl Mount {
@@ -72,7 +85,11 @@ impl Mount {
         name: &str,
         max_staleness: Option<Duration>,
     ) -> Result<Self, Error> {
-        Self::start(credentials, name, max_staleness, MountOptions::default()).await
+        let options = Options {
+            max_staleness,
+            ..client_options(credentials, name)
+        };
+        Self::start(options, MountOptions::default()).await
     }
 
     /// Like [`Self::connect`], with write-behind.
@@ -84,19 +101,16 @@ impl Mount {
             write_behind: true,
             ..MountOptions::default()
         };
-        Self::start(credentials, name, None, options).await
+        Self::start(client_options(credentials, name), options).await
     }
 
-    async fn start(
-        credentials: &Credentials,
-        name: &str,
-        max_staleness: Option<Duration>,
+    /// Connects with any options, except that background commits are frequent.
+    pub(crate) async fn start(
+        options: Options,
         mount_options: MountOptions,
     ) -> Result<Self, Error> {
-        let options = Options {
-            max_staleness,
-            ..client_options(credentials, name)
-        };
+        let max_staleness = options.max_staleness;
+        let visibility = mount_options.visibility;
         let client = Client::connect(options).await?;
         let mut options = MountOptions {
             commit_interval: Duration::from_millis(500),
@@ -110,7 +124,7 @@ impl Mount {
         Ok(Self {
             client,
             fs,
-            refused_handles: Arc::default(),
+            visibility,
         })
     }
 
@@ -153,31 +167,44 @@ impl Mount {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), Error> {
-        let written = self.fs.write(handle, WriteOffset::At(offset), bytes).await;
-        if written.as_ref().is_err_and(is_lack_of_space) {
-            self.refused_handles.lock().insert(handle);
-        }
-        written
+        self.fs.write(handle, WriteOffset::At(offset), bytes).await
     }
 
-    /// Closes a handle, which commits what was written through it.
-    ///
-    /// Most oracles know only whole files. So if a write has found no space, a file that the handle
-    /// has created or emptied is given up instead, as a careful program would remove its fragment.
+    /// Closes a handle, which commits what was written through it. After an error for which
+    /// [`keeps_data`] holds, that commit may come at any later time.
     pub(crate) async fn close(&self, handle: u64) -> Result<(), Error> {
-        if self.refused_handles.lock().remove(&handle) {
-            self.fs.release_orphan_handle(handle).await;
-            return Ok(());
-        }
-        self.close_with_fragment(handle).await
-    }
-
-    /// Closes a handle, and commits even a fragment.
-    pub(crate) async fn close_with_fragment(&self, handle: u64) -> Result<(), Error> {
-        self.refused_handles.lock().remove(&handle);
         let outcome = self.fs.flush(handle, 0, CALLER).await;
         self.fs.release(handle).await;
         outcome
+    }
+
+    /// Closes duplicates of a descriptor until its data is committed or has failed for good, and
+    /// then the handle. Afterwards, reads on this mount see only committed data, and the next
+    /// commit has only new changes.
+    ///
+    /// Must not be used after a failed write to a hidden file, whose handle repeats that error.
+    pub(crate) async fn close_through_outage(&self, handle: u64) -> Result<(), Error> {
+        let outcome = loop {
+            match self.fs.flush(handle, 0, CALLER).await {
+                Err(error) if keeps_data(&error) => sleep(RETRY_DELAY).await,
+                outcome => break outcome,
+            }
+        };
+        self.fs.release(handle).await;
+        outcome
+    }
+
+    /// Closes a handle that has created or truncated its file, and whose writes had the result
+    /// `written`.
+    pub(crate) async fn close_new_content(
+        &self,
+        handle: u64,
+        written: &Result<(), Error>,
+    ) -> Result<(), Error> {
+        match (self.visibility, written) {
+            (Visibility::Commit, Err(_)) => self.close(handle).await,
+            _ => self.close_through_outage(handle).await,
+        }
     }
 
     /// Opens a file, reads all of it and closes it.

@@ -902,6 +902,9 @@ impl Run {
         let Some(leader) = self.cluster.leader() else {
             return Some("no leader".into());
         };
+        if let Some(client) = self.cluster.shared.lock().mounted_clients.first() {
+            return Some(format!("{client} has not committed its data and unmounted"));
+        }
         let reason = leader.read_local(|state| {
             if let Some(node) = current_nodes(state).find(|node| node.state() != NodeState::Alive) {
                 return Some(format!("node {} is {}", node.name, node.state()));

@@ -1,10 +1,13 @@
 //! The client workload, which uses the public API of dfs-vfs, and the checks that run during it.
+//!
+//! Two in three clients mount with the default options, and the others with `visibility=commit`.
 
 pub(crate) mod attackers;
 pub(crate) mod clones;
 pub(crate) mod growth;
 pub(crate) mod hosts;
 mod journals;
+mod kept_data;
 pub(crate) mod lifecycle;
 mod locks;
 pub(crate) mod mirror_admin;
@@ -28,13 +31,13 @@ use dfs_test_model::{
     rng::Rng,
 };
 use dfs_types::{ErrorCode, FileKind, InodeId, SetAttr};
-use dfs_vfs::{Error, FallocateMode, WriteOffset};
+use dfs_vfs::{Error, FallocateMode, MountOptions, Visibility, WriteOffset};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::RwLock, time::sleep};
 
 use self::locks::{LockClient, LockedCounter};
 use crate::{
-    mount::{CALLER, FILE_BYTES_MAX, Mount},
+    mount::{CALLER, FILE_BYTES_MAX, Mount, client_options, keeps_data},
     oracle::{
         self,
         claims::{self, Claim, ClaimState, Reservations},
@@ -108,6 +111,14 @@ pub(crate) struct WorkloadRecords {
     contents: BTreeSet<u64>,
     /// Checksum of the content of each file that never changes.
     immutable_checksums: BTreeMap<InodeId, u64>,
+    /// The other checksums that such a file may have while it is unfinished: it is not hidden, and
+    /// no close has succeeded.
+    unfinished_checksums: BTreeMap<InodeId, [u64; 2]>,
+    /// The length of every content of a register, so that each write covers the previous one.
+    register_lengths: BTreeMap<u32, usize>,
+    /// The clients that have started and have not unmounted.
+    pub(crate) mounted_clients: BTreeSet<String>,
+    kept_files: Vec<kept_data::KeptFile>,
     /// The directories in the root, by name.
     top_dirs: BTreeMap<&'static str, InodeId>,
     registers: Vec<InodeId>,
@@ -421,10 +432,14 @@ pub(crate) async fn client(
     defect: Option<Defect>,
     shared: Arc<WorkloadState>,
 ) {
+    let mut options = MountOptions::default();
+    if Rng::new(seed, 99).once_in(3) {
+        options.visibility = Visibility::Commit;
+    }
+    shared.lock().mounted_clients.insert(name.clone());
     let mount = loop {
-        match Mount::connect(&credentials, &name).await {
+        match Mount::start(client_options(&credentials, &name), options).await {
             Ok(mount) => break mount,
-            Err(_) if shared.stopped() => return,
             Err(_) => sleep(Duration::from_millis(500)).await,
         }
     };
@@ -454,6 +469,8 @@ pub(crate) async fn client(
         seed,
         shared.clone(),
     )));
+    let write_kept_data = kept_data::write(gateway.clone(), name.clone(), seed, shared.clone());
+    workers.push(tokio::spawn(write_kept_data));
     let lock_client = LockClient::new(mount.clone(), name.clone(), shared.clone(), defect);
     workers.push(tokio::spawn(lock_client.work(seed)));
     if shared.has_stale_readers {
@@ -470,15 +487,19 @@ pub(crate) async fn client(
         }
     }
     gateway.close().await;
-    if let Err(error) = mount.unmount().await {
-        shared.record_violation(format!(
+    match mount.unmount().await {
+        // The counter is the only file that is closed while the mount keeps its data.
+        Ok(()) | Err(Error::Cluster(dfs_client::Error::LockLost { .. })) => {}
+        Err(error) => shared.record_violation(format!(
             "{name} has dirty data after its last close: {error}"
-        ));
+        )),
     }
+    shared.lock().mounted_clients.remove(&name);
 }
 
 /// Serializes operations within a mount. Its workers share the dirty data of a file (F1), so they
-/// would otherwise read and commit each other's unfinished changes. Only appends are concurrent.
+/// would otherwise read and commit each other's unfinished changes. That includes the data that the
+/// mount keeps through an outage. Only appends are concurrent.
 #[derive(Default)]
 struct MountLocks {
     registers: [RwLock<()>; REGISTERS as usize],
@@ -547,6 +568,10 @@ impl WorkloadClient {
     }
 
     fn new_content(&mut self) -> Vec<u8> {
+        pattern(self.shared.next_value(), self.new_length())
+    }
+
+    fn new_length(&mut self) -> usize {
         let length = match self.rng.below(20) {
             // Too large for a segment, unless the chunk size splits it.
             0 => self.rng.range(263_000, 280_000),
@@ -555,19 +580,37 @@ impl WorkloadClient {
             1..5 => self.rng.range(2_000, 70_000),
             _ => self.rng.range(20, 2_000),
         };
-        pattern(self.shared.next_value(), length as usize)
+        length as usize
     }
 
     /// Closes a handle through which `written` was attempted, half of the time after an fsync.
+    /// Waits through an outage, so that nearly all commits have a known outcome.
     async fn finish(&mut self, handle: u64, written: Result<(), Error>) -> Result<(), Error> {
-        let is_fragment = written.as_ref().is_err_and(crate::mount::is_lack_of_space);
-        let synced = if self.rng.once_in(2) && !is_fragment {
-            self.mount.fs.fsync(handle).await
-        } else {
-            Ok(())
-        };
-        let closed = self.mount.close(handle).await;
+        let synced = self.maybe_sync(handle).await;
+        let closed = self.mount.close_through_outage(handle).await;
         written.and(synced).and(closed)
+    }
+
+    /// Like [`Self::finish`], for a handle that has created or truncated its file.
+    async fn finish_new_content(
+        &mut self,
+        handle: u64,
+        written: Result<(), Error>,
+    ) -> Result<(), Error> {
+        let synced = self.maybe_sync(handle).await;
+        let closed = self.mount.close_new_content(handle, &written).await;
+        written.and(synced).and(closed)
+    }
+
+    /// Calls fsync half of the time. Ignores the errors after which the data is kept.
+    async fn maybe_sync(&mut self, handle: u64) -> Result<(), Error> {
+        if self.rng.once_in(2) {
+            return Ok(());
+        }
+        match self.mount.fs.fsync(handle).await {
+            Err(error) if keeps_data(&error) => Ok(()),
+            synced => synced,
+        }
     }
 
     fn record(&self, object: Object, call: Call, called: Ns, outcome: Outcome) {
@@ -642,15 +685,33 @@ impl WorkloadClient {
         let locks = self.locks.clone();
         let _exclusive = locks.registers[index as usize].write().await;
         let ino = self.shared.lock().registers[index as usize];
-        let bytes = self.new_content();
+        let length = self.new_length();
+        let length = *self
+            .shared
+            .lock()
+            .register_lengths
+            .entry(index)
+            .or_insert(length);
+        let bytes = pattern(self.shared.next_value(), length);
         let value = digest(&bytes);
         self.shared.lock().contents.insert(value);
+        let object = Object::Register(index);
+        // The truncation is a commit of its own. If the file is hidden, no commit may show it empty.
+        let truncation = match self.mount.visibility {
+            Visibility::Live => Some(self.begin(object, Call::Write { value: 0 })),
+            Visibility::Commit => None,
+        };
         let handle = self.mount.open(ino, libc::O_WRONLY | libc::O_TRUNC).await?;
-        // No background commit may publish the empty file (F3).
+        if let Some(operation_index) = truncation {
+            self.end(operation_index, Outcome::Done);
+        }
         self.pause(100).await;
         let written = self.mount.write_at(handle, 0, &bytes).await;
-        let operation_index = self.begin(Object::Register(index), Call::Write { value });
-        let result = self.finish(handle, written).await;
+        if written.is_err() {
+            return self.finish_new_content(handle, written).await;
+        }
+        let operation_index = self.begin(object, Call::Write { value });
+        let result = self.finish_new_content(handle, written).await;
         self.end_with(operation_index, &result);
         result
     }
@@ -692,8 +753,20 @@ impl WorkloadClient {
         let name = self.unique_name();
         let (ino, handle) = self.mount.create(self.staging_dir, &name).await?;
         let written = self.fill(ino, handle, bytes).await;
-        self.finish(handle, written).await?;
+        self.finish_immutable(ino, handle, written).await?;
         Ok((name, ino))
+    }
+
+    /// Closes a file after [`Self::fill`]. If that succeeds, the file must be whole from now on.
+    async fn finish_immutable(
+        &mut self,
+        ino: InodeId,
+        handle: u64,
+        written: Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.finish_new_content(handle, written).await?;
+        self.shared.lock().unfinished_checksums.remove(&ino);
+        Ok(())
     }
 
     /// Writes the content of a new immutable file in pieces, as applications do.
@@ -703,17 +776,29 @@ impl WorkloadClient {
             .immutable_checksums
             .insert(ino, digest(bytes));
         let middle = 1 + self.index_below(bytes.len() - 1);
+        if self.mount.visibility == Visibility::Live {
+            let checksums = [0, digest(&bytes[..middle])];
+            self.shared
+                .lock()
+                .unfinished_checksums
+                .insert(ino, checksums);
+        }
         self.mount.write_at(handle, 0, &bytes[..middle]).await?;
+        if self.rng.once_in(4) {
+            // A background commit may take the first piece.
+            self.pause(1000).await;
+        }
         self.mount
             .write_at(handle, middle as u64, &bytes[middle..])
             .await
     }
 
-    async fn check_immutable(&self, ino: InodeId) -> Result<(), Error> {
+    /// Checks that a file is whole, or has one of the checksums in `unfinished`.
+    async fn check_immutable(&self, ino: InodeId, unfinished: &[u64]) -> Result<(), Error> {
         let value = digest(&self.mount.read_file(ino).await?.bytes);
         self.shared.lock().reads += 1;
         let expected = self.shared.lock().immutable_checksums.get(&ino).copied();
-        if expected.is_some_and(|expected| expected != value) {
+        if expected.is_some_and(|expected| expected != value) && !unfinished.contains(&value) {
             self.record_violation(&format!(
                 "inode {ino} holds {value:x} instead of {expected:x?}"
             ));
@@ -721,20 +806,46 @@ impl WorkloadClient {
         Ok(())
     }
 
+    /// Writes a new file and renames it into a shared directory, where it must always be whole.
     async fn put(&mut self) -> Result<(), Error> {
+        let bytes = self.new_content();
+        if self.rng.once_in(2) {
+            let (name, ino) = self.new_file(&bytes).await?;
+            return self.move_to_shared_name(&name, ino, outcome_of).await;
+        }
+        // The rename must commit the open file first. A hidden file loses its name if that fails.
+        let name = self.unique_name();
+        let (ino, handle) = self.mount.create(self.staging_dir, &name).await?;
+        let written = self.fill(ino, handle, &bytes).await;
+        let mut moved = Ok(());
+        if written.is_ok() {
+            moved = self
+                .move_to_shared_name(&name, ino, |_| Outcome::Unknown)
+                .await;
+        }
+        moved.and(self.finish_immutable(ino, handle, written).await)
+    }
+
+    async fn move_to_shared_name(
+        &mut self,
+        staged_name: &[u8],
+        ino: InodeId,
+        failure_outcome: fn(&Error) -> Outcome,
+    ) -> Result<(), Error> {
         let (object, dir) = self.directory();
         let name = self.name();
-        let bytes = self.new_content();
-        let (new, ino) = self.new_file(&bytes).await?;
         let operation_index = self.begin(object, Call::Put { name, ino: ino.0 });
-        let from = (self.staging_dir, new.as_slice());
+        let from = (self.staging_dir, staged_name);
         let to = [b'a' + name];
         let result = self
             .mount
             .fs
             .rename(from, (dir, &to), RenameFlags::default(), CALLER)
             .await;
-        self.end_with(operation_index, &result);
+        let outcome = result
+            .as_ref()
+            .map_or_else(failure_outcome, |()| Outcome::Done);
+        self.end(operation_index, outcome);
         result
     }
 
@@ -866,7 +977,7 @@ impl WorkloadClient {
             .map_or_else(outcome_of, |found| Outcome::Found(found.attr.ino.0));
         self.record(object, Call::Lookup { name }, called, outcome);
         // This fails if the file was replaced or removed in the meantime.
-        self.check_immutable(result?.attr.ino).await
+        self.check_immutable(result?.attr.ino, &[]).await
     }
 
     // New directories
@@ -907,7 +1018,8 @@ impl WorkloadClient {
 
     // Range files
 
-    /// Commits a write, together with another write, a hole or a clone, and sometimes a truncate.
+    /// Commits a write, sometimes together with another write or a clone. A hole or a truncate may
+    /// follow, which commits those changes and then itself.
     async fn write_ranges(&mut self, index: usize) -> Result<(), Error> {
         let locks = self.locks.clone();
         let _exclusive = locks.range_files[index].write().await;
@@ -931,16 +1043,24 @@ impl WorkloadClient {
         if edits.is_empty() {
             return self.finish(handle, written).await;
         }
-        // A hole or a truncate comes last, because it commits the file.
-        edits.extend(hole.clone().map(CellEdit::PunchHole));
-        let may_truncate = written.is_ok() && hole.is_none() && now() == called;
+        let may_truncate = written.is_ok() && hole.is_none();
         let length = (may_truncate && self.rng.once_in(6)).then(|| self.index_below(CELLS + 1));
-        edits.extend(length.map(CellEdit::Truncate));
+        let layout_edit = hole.clone().map(CellEdit::PunchHole);
+        let layout_edit = layout_edit.or(length.map(CellEdit::Truncate));
         trace(&format!(
-            "{} commits {edits:?} to range file {index}",
+            "{} commits {edits:?} and then {layout_edit:?} to range file {index}",
             self.name
         ));
         let position = self.record_range_call(index, RangeCall::Commit(edits), called, Ns::MAX);
+        let layout_position = layout_edit.map(|edit| {
+            let after = position;
+            self.record_range_call(
+                index,
+                RangeCall::LayoutChange { edit, after },
+                now(),
+                Ns::MAX,
+            )
+        });
         if let Some(hole) = hole {
             let (offset, length) = (cell_offset(hole.start), cell_offset(hole.len()));
             let fs = &self.mount.fs;
@@ -956,10 +1076,14 @@ impl WorkloadClient {
                 .await
                 .map(drop);
         }
-        self.finish(handle, written).await?;
+        if let (Some(position), Ok(())) = (layout_position, &written) {
+            self.shared.lock().range_histories[index][position].returned = now();
+        }
+        // The accepted changes are committed even if a later call has failed.
+        self.finish(handle, Ok(())).await?;
         self.shared.lock().range_histories[index][position].returned = now();
         trace(&format!("{} has committed range file {index}", self.name));
-        Ok(())
+        written
     }
 
     /// Changes a file, and adds each change to `edits`. No time passes after the first change, so
@@ -991,7 +1115,7 @@ impl WorkloadClient {
             written = self.write_cells(handle, edits) => written?,
             () = std::future::ready(()), if !may_wait => return Ok(None),
         };
-        if kind == 4 && written > 0 && now() == started {
+        if kind == 4 && written > 0 {
             let first = self.index_below(written);
             return Ok(Some(first..written.min(first + 2)));
         }
@@ -1083,7 +1207,7 @@ impl WorkloadClient {
         let returned = now();
         // The source is overwritten and compacted in the meantime.
         self.pause(500).await;
-        self.finish(handle, copied).await?;
+        self.finish_new_content(handle, copied).await?;
         let bytes = self.mount.read_file(ino).await?.bytes;
         let Some(cells) = self
             .decode_cells(index, &bytes)
@@ -1204,7 +1328,7 @@ impl WorkloadClient {
         self.shared.lock().claims_dir.expect("`prepare` has run")
     }
 
-    /// Creates a name for which all clients compete, and keeps it uncommitted for a while.
+    /// Creates a name for which all clients compete, and keeps the file open for a while.
     async fn claim(&mut self) -> Result<(), Error> {
         // Also recent names, whose owners may have outlasted a leader.
         let number = (now() / CLAIM_PERIOD).saturating_sub(self.rng.below(2));
@@ -1215,6 +1339,7 @@ impl WorkloadClient {
                 name: name.clone(),
                 called: now(),
                 held_until: Ns::MAX,
+                visibility: self.mount.visibility,
                 state: ClaimState::Requested,
             });
             claims.len() - 1
@@ -1228,12 +1353,16 @@ impl WorkloadClient {
                 self.update_claim(position, ClaimState::Refused { at });
             }
         })?;
-        self.update_claim(position, ClaimState::Granted { at, ino });
+        let state = match self.mount.visibility {
+            Visibility::Live => ClaimState::Committed { at, ino },
+            Visibility::Commit => ClaimState::Granted { at, ino },
+        };
+        self.update_claim(position, state);
         let bytes = pattern(self.shared.next_value(), 100);
         let written = self.fill(ino, handle, &bytes).await;
         self.pause(3000).await;
         self.shared.lock().claims[position].held_until = now();
-        self.finish(handle, written).await?;
+        self.finish_immutable(ino, handle, written).await?;
         self.update_claim(position, ClaimState::Committed { at, ino });
         Ok(())
     }
@@ -1253,6 +1382,7 @@ impl WorkloadClient {
     async fn read_everything(&self) -> Result<(), Error> {
         quota::audit(&self.mount, &self.shared).await?;
         journals::audit(&self.mount, &self.shared).await?;
+        kept_data::audit(&self.mount, &self.shared).await?;
         let shared = self.shared.clone();
         let lock_client = LockClient::new(self.mount.clone(), self.name.clone(), shared, None);
         lock_client.audit().await?;
@@ -1268,7 +1398,9 @@ impl WorkloadClient {
         let mut files = self.mount.list(self.claims_dir()).await?;
         self.shared.lock().claimed_names = Some(files.iter().cloned().collect());
         for index in 0..DIRECTORIES {
-            files.extend(self.list(index).await?);
+            for (_, ino) in self.list(index).await? {
+                self.check_immutable(ino, &[]).await?;
+            }
         }
         let staging_dirs: Vec<InodeId> =
             self.shared.lock().staging_dirs.values().copied().collect();
@@ -1276,7 +1408,9 @@ impl WorkloadClient {
             files.extend(self.mount.list(dir).await?);
         }
         for (_, ino) in files {
-            self.check_immutable(ino).await?;
+            let unfinished = self.shared.lock().unfinished_checksums.get(&ino).copied();
+            self.check_immutable(ino, unfinished.as_slice().as_flattened())
+                .await?;
         }
         Ok(())
     }

@@ -65,8 +65,12 @@ fn read(worker: &mut Worker, object: Object, call: Call, path: PathBuf) -> Resul
         File::open(&path)?.read_to_end(&mut bytes)?;
         Ok(bytes)
     })?;
+    let decode = match object {
+        Object::Register(_) => register::overwritten_value_of,
+        Object::Directory(_) => register::value_of,
+    };
     let value = match bytes {
-        Ok(bytes) => match register::value_of(&bytes) {
+        Ok(bytes) => match decode(&bytes) {
             Some(value) => Some(value),
             None => {
                 let text = format!(

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     ChaosReport, FaultMode,
     journal::{self, JournalRecord, TreeState},
+    register::PREFIX_FLAG,
 };
 use crate::{
     history::{self, Call, Object, Operation, Outcome, Verdict},
@@ -59,12 +60,41 @@ pub(super) fn check_journals(journals: &[(String, Vec<JournalRecord>)]) -> Chaos
         operation.outcome == Outcome::Done
             && matches!(
                 operation.call,
-                Call::Put { .. } | Call::Link { .. } | Call::Write { .. }
+                Call::Put { .. } | Call::Link { .. } | Call::Write { value: 1.. }
             )
     };
     report.acknowledged.1 = operations.iter().filter(is_acknowledged).count();
+    check_prefixes(&mut operations, &mut report);
     check_linearizability(operations, &mut report);
     report
+}
+
+/// Reports each read that has found only a prefix of a file that was already closed. The reads of
+/// prefixes then count as reads of their values.
+fn check_prefixes(operations: &mut [Operation], report: &mut ChaosReport) {
+    let mut closed_at = BTreeMap::new();
+    for operation in &*operations {
+        if let (Call::Write { value }, Outcome::Done) = (&operation.call, &operation.outcome) {
+            closed_at.insert(*value, operation.returned);
+        }
+    }
+    for operation in operations {
+        if let Outcome::Value(flagged) = operation.outcome
+            && flagged & PREFIX_FLAG != 0
+        {
+            let value = flagged & !PREFIX_FLAG;
+            operation.outcome = Outcome::Value(value);
+            if closed_at
+                .get(&value)
+                .is_some_and(|at| *at < operation.called)
+            {
+                let object = operation.object;
+                report.findings.push(format!(
+                    "{object:?} is incomplete after its close: {operation}"
+                ));
+            }
+        }
+    }
 }
 
 fn count(lines: &[JournalRecord], report: &mut ChaosReport) {
@@ -122,6 +152,22 @@ mod tests {
             answer: outcome,
             at,
         }
+    }
+
+    #[test]
+    fn prefix_is_reported_only_after_a_successful_close() {
+        let count_findings = |closed, read_at| {
+            let lines = vec![
+                called(Call::Write { value: 7 }, 0),
+                returned(closed, 5),
+                called(Call::Read, read_at),
+                returned(Outcome::Value(7 | PREFIX_FLAG), read_at + 1),
+            ];
+            check_journals(&[("w".to_owned(), lines)]).findings.len()
+        };
+        assert_eq!(count_findings(Outcome::Done, 2), 0);
+        assert_eq!(count_findings(Outcome::Unknown, 6), 0);
+        assert_eq!(count_findings(Outcome::Done, 6), 1);
     }
 
     #[test]

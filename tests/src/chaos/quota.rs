@@ -99,17 +99,11 @@ impl QuotaWorkload {
             .map(|name| name.to_string_lossy().into_owned())
             .partition(|name| name.starts_with(&self.prefix));
 
-        // This mount may still list one of its own files whose commit has failed, and a takeover of
-        // the other mount can leave an empty file. Neither uses any of the quota.
+        // A file of the other mount may be completed after the listing, in the space of one that is
+        // removed meanwhile. Files that are complete in two passes were all complete in between.
+        let others = self.complete_files(others)?;
         let mut committed = self.acknowledged.clone();
-        for name in others {
-            if self
-                .size_of(&name, 0)?
-                .is_ok_and(|size| size == FILE_BYTES as u64)
-            {
-                committed.insert(name);
-            }
-        }
+        committed.extend(self.complete_files(others)?);
         if committed.len() > FILES_MAX {
             let text = format!("the files {committed:?} exceed the quota of {FILES_MAX} files");
             self.worker.journal.violation(text)?;
@@ -124,6 +118,20 @@ impl QuotaWorkload {
             fs::remove_file(dir.join(name))
         })?;
         self.worker.record_step("remove under quota", &removed)
+    }
+
+    /// Returns those of `names` that have their full size.
+    fn complete_files(&self, names: Vec<String>) -> Result<Vec<String>> {
+        let mut complete = Vec::new();
+        for name in names {
+            if self
+                .size_of(&name, 0)?
+                .is_ok_and(|size| size == FILE_BYTES as u64)
+            {
+                complete.push(name);
+            }
+        }
+        Ok(complete)
     }
 
     fn size_of(&self, name: &str, mount: usize) -> Result<io::Result<u64>> {

@@ -1,7 +1,8 @@
 //! The register workload. The workers share a few names. They put complete new files under these
 //! names, and link, rename, remove and read them. In addition, each worker overwrites a file of its
 //! own in place, which a worker on the other mount reads. That reader follows the inode (F5), so it
-//! may see parts of several commits; each part must be current at some time during the read.
+//! may see parts of several commits; each part must be current at some time during the read. The
+//! file is empty from its `open` on, may then hold a prefix, and is whole once it has been closed.
 //!
 //! A directory is used only for a few seconds, so that its history stays short enough to be
 //! checked. Two measures ensure that the workers observe the cluster and not the kernel. First, the
@@ -41,6 +42,8 @@ pub(super) const NAMES: u8 = 4;
 pub(super) const ROOT: &str = "registers";
 /// More commits than a reader can see between its open and the end of the file.
 const COMMITS_PER_READ_MAX: usize = 16;
+/// Set in the value of a read that has found only a prefix of that value's content.
+pub(super) const PREFIX_FLAG: u64 = 1 << 63;
 
 /// The object for a directory. Each epoch has `DIRECTORIES` of them.
 fn directory(epoch: u64, index: u64) -> Object {
@@ -111,6 +114,19 @@ fn values_in(bytes: &[u8]) -> BTreeSet<u64> {
 pub(super) fn value_of(bytes: &[u8]) -> Option<u64> {
     let value = values_in(bytes.get(..8)?).pop_first()?;
     (content(value) == bytes).then_some(value)
+}
+
+/// Like [`value_of`], for one commit of a file that is overwritten in place. An empty file has the
+/// value 0, like a missing one, and a prefix has [`PREFIX_FLAG`].
+pub(super) fn overwritten_value_of(bytes: &[u8]) -> Option<u64> {
+    if bytes.is_empty() {
+        return Some(0);
+    }
+    let value = values_in(bytes.get(..8)?).pop_first()?;
+    match content(value).strip_prefix(bytes)? {
+        [] => Some(value),
+        _ => Some(value | PREFIX_FLAG),
+    }
 }
 
 pub(super) fn work(worker: Worker) -> Result<()> {
@@ -294,28 +310,19 @@ impl Register {
         let (object, name) = own_file(self.worker.task.number, now() / EPOCH_NS);
         let path = root.join(&name);
         let value = self.next_value();
-        let written = self.worker.timed("write own", || -> io::Result<File> {
-            let is_new = !path.try_exists()?;
-            let mut file = File::create(&path)?;
-            let written = file.write_all(&content(value));
-            if written.is_err() && is_new {
-                // As on ext4, a new file keeps what it accepted before a refused write, which is no
-                // value. An existing file needs no such care: a fragment must never replace it.
-                fs::remove_file(&path)?;
-            }
-            written.map(|()| file)
-        })?;
-        // A file whose close failed may still be committed when it is released.
-        self.record_call(object, Call::Write { value })?;
-        let done = match written {
-            Ok(file) => self.worker.timed("close own", || close(file))?.is_ok(),
-            Err(_) => false,
+        self.record_call(object, Call::Write { value: 0 })?;
+        let opened = self.worker.timed("open own", || File::create(&path))?;
+        self.record_return(write_outcome(&opened))?;
+        let Ok(mut file) = opened else {
+            return Ok(());
         };
-        self.record_return(if done {
-            Outcome::Done
-        } else {
-            Outcome::Unknown
-        })
+        // After an error, the mount may commit what it has accepted at any later time.
+        self.record_call(object, Call::Write { value })?;
+        let written = self
+            .worker
+            .timed("write own", || file.write_all(&content(value)))?;
+        let closed = self.worker.timed("close own", || close(file))?;
+        self.record_return(write_outcome(&written.and(closed)))
     }
 
     /// Reads the file that a worker on the other mount overwrites.
@@ -357,23 +364,11 @@ impl Register {
         let read_at = now();
         drop(file);
 
-        let value = value_of(&bytes);
         if call == Call::Read {
-            let values = values_in(&bytes);
-            // Incomplete content is valid only if a commit overtook the reader, and then the next
-            // open sees something else.
-            let is_valid = value.is_some()
-                || (values.len() <= COMMITS_PER_READ_MAX
-                    && !self
-                        .worker
-                        .timed("read again", || fs::read(path))?
-                        .is_ok_and(|again| again == bytes));
-            if is_valid {
-                return values.into_iter().try_for_each(|value| {
-                    self.record_read(object, Call::Read, called..read_at, Outcome::Value(value))
-                });
+            if self.record_overwritten(object, path, &bytes, called..read_at)? {
+                return Ok(());
             }
-        } else if let Some(value) = value {
+        } else if let Some(value) = value_of(&bytes) {
             return self.record_read(object, call, called..opened_at, Outcome::Found(value));
         }
         let text = format!(
@@ -381,6 +376,37 @@ impl Register {
             bytes.len()
         );
         Ok(self.worker.journal.violation(text)?)
+    }
+
+    /// Records a read of a file that is overwritten in place. Returns false if no commits explain
+    /// `bytes`.
+    fn record_overwritten(
+        &mut self,
+        object: Object,
+        path: &Path,
+        bytes: &[u8],
+        during: Range<Ns>,
+    ) -> Result<bool> {
+        let values = match overwritten_value_of(bytes) {
+            Some(value) if value & PREFIX_FLAG == 0 => BTreeSet::from([value]),
+            prefix => {
+                // If a commit has overtaken the reader, the next open sees something else.
+                let again = self.worker.timed("read again", || fs::read(path))?;
+                let is_stable = again.is_ok_and(|again| again == bytes);
+                match prefix {
+                    _ if !is_stable => values_in(bytes),
+                    Some(value) => BTreeSet::from([value]),
+                    None => return Ok(false),
+                }
+            }
+        };
+        if values.len() > COMMITS_PER_READ_MAX {
+            return Ok(false);
+        }
+        for value in values {
+            self.record_read(object, Call::Read, during.clone(), Outcome::Value(value))?;
+        }
+        Ok(true)
     }
 
     fn record_read(
@@ -399,6 +425,13 @@ impl Register {
             answer: outcome,
             at: during.end,
         })?)
+    }
+}
+
+fn write_outcome<T>(result: &io::Result<T>) -> Outcome {
+    match result {
+        Ok(_) => Outcome::Done,
+        Err(_) => Outcome::Unknown,
     }
 }
 
@@ -424,6 +457,16 @@ mod tests {
             assert_eq!(value_of(&bytes), None);
         }
         assert_eq!(value_of(&[]), None);
+    }
+
+    #[test]
+    fn overwritten_file_is_empty_a_prefix_or_whole() {
+        let mut bytes = content(1);
+        assert_eq!(overwritten_value_of(&[]), Some(0));
+        assert_eq!(overwritten_value_of(&bytes[..8]), Some(1 | PREFIX_FLAG));
+        assert_eq!(overwritten_value_of(&bytes), Some(1));
+        bytes.push(0);
+        assert_eq!(overwritten_value_of(&bytes), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dfs_types::InodeId;
+use dfs_vfs::Visibility;
 
 use crate::world::Ns;
 
@@ -13,9 +14,9 @@ pub(crate) enum ClaimState {
     Requested,
     /// `open` failed with EEXIST.
     Refused { at: Ns },
-    /// `open` succeeded. `close` has not returned, or has failed.
+    /// `open` of a hidden file succeeded. `close` has not returned, or has failed.
     Granted { at: Ns, ino: InodeId },
-    /// `open` and `close` succeeded.
+    /// `open` succeeded, and so did `close` if the file was hidden.
     Committed { at: Ns, ino: InodeId },
 }
 
@@ -25,10 +26,19 @@ pub(crate) struct Claim {
     pub(crate) called: Ns,
     /// When the client began to close the file. Until then it does not give up the name.
     pub(crate) held_until: Ns,
+    pub(crate) visibility: Visibility,
     pub(crate) state: ClaimState,
 }
 
 impl Claim {
+    fn may_have_created(&self, ino: InodeId) -> bool {
+        match self.grant() {
+            Some((_, granted)) => granted == ino,
+            // `open` commits the creation, and may fail afterwards.
+            None => self.state == ClaimState::Requested && self.visibility == Visibility::Live,
+        }
+    }
+
     fn grant(&self) -> Option<(Ns, InodeId)> {
         match self.state {
             ClaimState::Granted { at, ino } | ClaimState::Committed { at, ino } => Some((at, ino)),
@@ -85,7 +95,7 @@ pub(crate) fn check(
     }
     for (name, ino) in directory {
         let mut grants = claims.iter().filter(|claim| claim.name == *name);
-        if !grants.any(|claim| claim.grant().is_some_and(|(_, granted)| granted == *ino)) {
+        if !grants.any(|claim| claim.may_have_created(*ino)) {
             return Err(format!("no client was granted inode {ino}"));
         }
     }
@@ -102,6 +112,7 @@ mod tests {
             name: b"a".to_vec(),
             called: 0,
             held_until: 10,
+            visibility: Visibility::Commit,
             state,
         };
         let ino = InodeId(7);
@@ -117,5 +128,22 @@ mod tests {
         assert!(result(granted, Reservations::AreKept).is_err());
         assert!(result(granted, Reservations::MayBeLost).is_ok());
         assert!(result(committed, Reservations::MayBeLost).is_err());
+    }
+
+    #[test]
+    fn failed_open_leaves_no_hidden_file() {
+        let directory = BTreeMap::from([(b"a".to_vec(), InodeId(7))]);
+        let result = |visibility| {
+            let claim = Claim {
+                name: b"a".to_vec(),
+                called: 0,
+                held_until: Ns::MAX,
+                visibility,
+                state: ClaimState::Requested,
+            };
+            check(&[claim], &directory, Reservations::AreKept)
+        };
+        assert!(result(Visibility::Live).is_ok());
+        assert!(result(Visibility::Commit).is_err());
     }
 }

@@ -1,9 +1,11 @@
 //! Immutable files with unique names, which several mounts create in a subvolume with a quota.
 //!
-//! The files of a listing fit into the quota. A file whose `open` or `close` has failed with
-//! `EDQUOT` is never listed, and an acknowledged one remains until it is unlinked.
+//! The files of a listing fit into the quota. A rejected file is never listed, and an acknowledged
+//! one remains until it is unlinked.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_vfs::Visibility;
 
 /// The limit on the bytes of all files.
 pub(crate) const QUOTA_BYTES: u64 = 24_000;
@@ -12,20 +14,41 @@ pub(crate) const QUOTA_INODES: u64 = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CreateOutcome {
-    /// `close` has not returned, or a fault has caused an error.
+    /// `close` has not returned, or a fault has caused an error. The file may exist.
     Unknown,
     Committed,
     /// A `write` failed with `EDQUOT`, and `close` has committed the earlier ones.
     CutShort,
-    /// `open` or `close` failed with `EDQUOT`.
+    /// `open` failed with `EDQUOT`, or the `close` of a hidden file did.
     Rejected,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QuotaFile {
-    /// Size in bytes.
+    /// Size in bytes after all writes that have not failed.
     pub(crate) length: u64,
+    /// Size in bytes after the first write.
+    pub(crate) head_length: u64,
+    pub(crate) visibility: Visibility,
     pub(crate) outcome: CreateOutcome,
+}
+
+impl QuotaFile {
+    fn is_acknowledged(self) -> bool {
+        matches!(
+            self.outcome,
+            CreateOutcome::Committed | CreateOutcome::CutShort
+        )
+    }
+
+    /// The sizes in bytes with which other mounts may see the file from now on, smallest first.
+    pub(crate) fn visible_lengths(self) -> Vec<u64> {
+        if self.is_acknowledged() || self.visibility == Visibility::Commit {
+            vec![self.length]
+        } else {
+            vec![0, self.head_length.min(self.length), self.length]
+        }
+    }
 }
 
 /// A file is identified by a unique number, which is also its name.
@@ -34,8 +57,9 @@ pub(crate) struct QuotaHistory {
     pub(crate) files: BTreeMap<u64, QuotaFile>,
     /// The files for which an unlink was invoked.
     pub(crate) unlinked: BTreeSet<u64>,
-    /// The last listing is the final directory.
-    pub(crate) listings: Vec<Vec<u64>>,
+    /// The files of each listing, with the bytes that they had at least. The last listing is the
+    /// final directory.
+    pub(crate) listings: Vec<BTreeMap<u64, u64>>,
 }
 
 impl QuotaHistory {
@@ -56,9 +80,9 @@ impl QuotaHistory {
 pub(crate) fn check(history: &QuotaHistory) -> Result<(), String> {
     for listing in &history.listings {
         let mut bytes = 0;
-        for id in listing {
+        for (id, length) in listing {
             match history.files.get(id) {
-                Some(file) if file.outcome != CreateOutcome::Rejected => bytes += file.length,
+                Some(file) if file.outcome != CreateOutcome::Rejected => bytes += length,
                 Some(_) => return Err(format!("file {id} is visible although it was rejected")),
                 None => return Err(format!("no client has created file {id}")),
             }
@@ -74,12 +98,8 @@ pub(crate) fn check(history: &QuotaHistory) -> Result<(), String> {
         return Ok(());
     };
     for (id, file) in &history.files {
-        let is_acknowledged = matches!(
-            file.outcome,
-            CreateOutcome::Committed | CreateOutcome::CutShort
-        );
-        let must_exist = is_acknowledged && !history.unlinked.contains(id);
-        if must_exist && !last.contains(id) {
+        let must_exist = file.is_acknowledged() && !history.unlinked.contains(id);
+        if must_exist && !last.contains_key(id) {
             return Err(format!("the acknowledged file {id} is missing"));
         }
     }
@@ -92,13 +112,18 @@ mod tests {
 
     /// Checks a final listing against files, given as length and outcome, with ids from 0.
     fn check_listing(files: &[(u64, CreateOutcome)], listing: &[u64]) -> Result<(), String> {
-        let files = files
-            .iter()
-            .map(|&(length, outcome)| QuotaFile { length, outcome });
+        let length = |id: u64| files.get(id as usize).map_or(0, |file| file.0);
+        let listing = listing.iter().map(|id| (*id, length(*id))).collect();
+        let files = files.iter().map(|&(length, outcome)| QuotaFile {
+            length,
+            head_length: length / 2,
+            visibility: Visibility::Commit,
+            outcome,
+        });
         check(&QuotaHistory {
             files: (0..).zip(files).collect(),
             unlinked: BTreeSet::new(),
-            listings: vec![listing.to_vec()],
+            listings: vec![listing],
         })
     }
 

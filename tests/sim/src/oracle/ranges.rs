@@ -37,6 +37,12 @@ pub(crate) enum CellEdit {
 #[derive(Clone, Debug)]
 pub(crate) enum RangeCall {
     Commit(Vec<CellEdit>),
+    /// A truncate or a hole. It is a commit of its own, which follows the commit at the position
+    /// `after` of the history.
+    LayoutChange {
+        edit: CellEdit,
+        after: usize,
+    },
     /// A read, or a clone of the whole file, whose data version is not known.
     Read {
         cells: Vec<u64>,
@@ -87,6 +93,11 @@ impl FileModel {
                 next.version += 1;
                 Some(next)
             }
+            RangeCall::LayoutChange { edit, .. } => {
+                next.edit(edit);
+                next.version += 1;
+                Some(next)
+            }
             RangeCall::Read { cells, version } => {
                 let has_version = version.is_none_or(|version| version == self.version);
                 (has_version && *cells == self.cells).then_some(next)
@@ -112,25 +123,25 @@ impl FileModel {
 
 /// Searches for an order of the operations on a new file that explains every read.
 pub(crate) fn check(history: &[RangeOperation]) -> Result<(), String> {
-    let mut operations: Vec<&RangeOperation> = history.iter().collect();
+    let mut order: Vec<usize> = (0..history.len()).collect();
     // The stack reverses the order, so failed commits are tried last.
-    operations.sort_by_key(|operation| std::cmp::Reverse(operation.returned));
+    order.sort_by_key(|index| std::cmp::Reverse(history[*index].returned));
     let empty = FileModel {
         version: FIRST_VERSION,
         cells: Vec::new(),
     };
-    let mut stack = vec![((0..operations.len()).collect::<Vec<_>>(), empty)];
+    let mut stack = vec![(order, empty)];
     let mut visited = BTreeSet::new();
     let mut furthest = (0, String::new());
     while let Some((pending, file)) = stack.pop() {
-        let Some(urgent) = pending.last().map(|index| operations[*index]) else {
+        let Some(urgent) = pending.last().map(|index| &history[*index]) else {
             return Ok(());
         };
         if urgent.returned == Ns::MAX {
             return Ok(());
         }
         let has_skipped_read = pending.iter().any(|index| {
-            matches!(operations[*index].call,
+            matches!(history[*index].call,
                 RangeCall::Read { version: Some(version), .. } if version < file.version)
         });
         if has_skipped_read || !visited.insert((pending.clone(), file.clone())) {
@@ -144,8 +155,11 @@ pub(crate) fn check(history: &[RangeOperation]) -> Result<(), String> {
             furthest = (urgent.returned, description);
         }
         for (position, index) in pending.iter().enumerate() {
-            let operation = operations[*index];
+            let operation = &history[*index];
+            let is_early = matches!(&operation.call,
+                RangeCall::LayoutChange { after, .. } if pending.contains(after));
             if operation.called <= urgent.returned
+                && !is_early
                 && let Some(next) = file.after(&operation.call)
             {
                 let mut rest = pending.clone();
@@ -199,6 +213,22 @@ mod tests {
         assert_eq!(result(read(3, 2, &[2])), Ok(()));
         assert_eq!(result(read(3, 3, &[1])), Ok(()));
         assert!(result(read(3, 4, &[1])).is_err());
+    }
+
+    #[test]
+    fn truncate_follows_the_commit_of_earlier_writes() {
+        let truncate = RangeOperation {
+            call: RangeCall::LayoutChange {
+                edit: CellEdit::Truncate(1),
+                after: 0,
+            },
+            called: 0,
+            returned: 5,
+        };
+        let result = |last| check(&[write(0..5, 0, &[1, 2]), truncate.clone(), last]);
+        assert_eq!(result(read(3, 2, &[1, 2])), Ok(()));
+        assert_eq!(result(read(6, 3, &[1])), Ok(()));
+        assert!(result(read(6, 3, &[1, 2])).is_err());
     }
 
     #[test]

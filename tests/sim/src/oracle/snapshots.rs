@@ -135,7 +135,8 @@ fn latest_invocation(content: &SnapshotContent, live: LiveHistories<'_>) -> Ns {
     let mut latest = 0;
     for operation in live.operations {
         let is_contained = match (operation.object, &operation.call) {
-            (Object::Register(index), Call::Write { value }) => {
+            // Any of several truncations can have emptied a register.
+            (Object::Register(index), Call::Write { value }) if *value != 0 => {
                 content.registers[index as usize] == *value
             }
             (Object::Directory(index), Call::Put { ino, .. }) => content.directories

@@ -1,12 +1,13 @@
 //! The quota workload. Every client creates and unlinks files in a subvolume that is usually full.
 //!
-//! A file keeps the writes that have succeeded, and its `close` must not fail for lack of quota.
+//! A file keeps the writes that have succeeded, and its `close` must not fail for lack of quota. A
+//! hidden file is whole or absent instead.
 
 use std::{sync::Arc, time::Duration};
 
 use dfs_test_model::rng::Rng;
 use dfs_types::InodeId;
-use dfs_vfs::Error;
+use dfs_vfs::{Error, Visibility};
 use tokio::time::sleep;
 
 use super::{WorkloadState, now, trace};
@@ -62,33 +63,43 @@ async fn create(
     let length = rng.range(1000, 10_000);
     let mut file = QuotaFile {
         length,
+        head_length: length / 2,
+        visibility: mount.visibility,
         outcome: CreateOutcome::Unknown,
     };
     shared.lock().quota_history.files.insert(id, file);
-    let closed = async {
-        let (_, handle) = mount.create(dir, id.to_string().as_bytes()).await?;
-        let (accepted, written) = write_file(mount, handle, id, length, rng).await;
-        // The file is private, so nobody has seen it with another length.
+    let is_refusal = |error: &Error| error.errno() == libc::EDQUOT;
+    let handle = match mount.create(dir, id.to_string().as_bytes()).await {
+        Ok((_, handle)) => handle,
+        Err(error) if is_refusal(&error) => {
+            file.outcome = CreateOutcome::Rejected;
+            shared.lock().quota_history.files.insert(id, file);
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
+    let (accepted, written) = write_file(mount, handle, id, length, rng).await;
+    let is_hidden = mount.visibility == Visibility::Commit;
+    if !is_hidden {
         file.length = accepted;
         shared.lock().quota_history.files.insert(id, file);
-        let closed = mount.close_with_fragment(handle).await;
-        if let Err(error) = &closed
-            && error.errno() == libc::EDQUOT
-            && now() < reachable_at + OUTAGE_MIN
-        {
-            shared.record_violation(format!("file {id} lacks space in close: {error}"));
-        }
-        match written {
-            Ok(()) => closed.map(|()| CreateOutcome::Committed),
-            Err(error) if error.errno() == libc::EDQUOT => closed.map(|()| CreateOutcome::CutShort),
-            Err(error) => Err(error),
-        }
-    };
-    let closed = closed.await;
-    file.outcome = match closed {
-        Ok(outcome) => outcome,
-        Err(error) if error.errno() == libc::EDQUOT => CreateOutcome::Rejected,
-        Err(error) => return Err(error),
+    }
+    let closed = mount.close_new_content(handle, &written).await;
+    let is_incomplete = is_hidden && written.is_err();
+    if let Err(error) = &closed
+        && is_refusal(error)
+        && !is_incomplete
+        && now() < reachable_at + OUTAGE_MIN
+    {
+        shared.record_violation(format!("file {id} lacks space in close: {error}"));
+    }
+    file.outcome = match (written, closed) {
+        (Ok(()), Ok(())) => CreateOutcome::Committed,
+        (Err(error), Ok(())) if is_refusal(&error) => CreateOutcome::CutShort,
+        (_, Err(error)) if is_refusal(&error) && is_hidden => CreateOutcome::Rejected,
+        // The writes of an outage have found no room. The file keeps its earlier commits.
+        (_, Err(error)) if is_refusal(&error) => CreateOutcome::Unknown,
+        (_, Err(error)) | (Err(error), _) => return Err(error),
     };
     trace(&format!("file {id} under the quota: {file:?}"));
     shared.lock().quota_history.files.insert(id, file);
@@ -130,7 +141,7 @@ async fn check_and_unlink(
         return Ok(());
     }
     let (id, ino) = *rng.pick(&files);
-    check_complete(mount, id, ino, shared).await?;
+    check_content(mount, id, ino, shared).await?;
     shared.lock().quota_history.unlinked.insert(id);
     mount
         .fs
@@ -144,7 +155,7 @@ pub(super) async fn audit(mount: &Mount, shared: &WorkloadState) -> Result<(), E
         return Ok(());
     };
     for (id, ino) in list(mount, dir, shared).await? {
-        check_complete(mount, id, ino, shared).await?;
+        check_content(mount, id, ino, shared).await?;
     }
     Ok(())
 }
@@ -155,25 +166,30 @@ async fn list(
     dir: InodeId,
     shared: &WorkloadState,
 ) -> Result<Vec<(u64, InodeId)>, Error> {
+    let earlier = shared.lock().quota_history.files.clone();
     let mut files = Vec::new();
     for (name, ino) in mount.list(dir).await? {
         let id = String::from_utf8_lossy(&name).parse();
         files.push((id.expect("all names are numbers"), ino));
     }
-    let ids = files.iter().map(|(id, _)| *id).collect();
-    shared.lock().quota_history.listings.push(ids);
+    let length_min = |id: u64| earlier.get(&id).map_or(0, |file| file.visible_lengths()[0]);
+    let listing = files.iter().map(|(id, _)| (*id, length_min(*id))).collect();
+    shared.lock().quota_history.listings.push(listing);
     Ok(files)
 }
 
-async fn check_complete(
+async fn check_content(
     mount: &Mount,
     id: u64,
     ino: InodeId,
     shared: &WorkloadState,
 ) -> Result<(), Error> {
-    let bytes = mount.read_file(ino).await?.bytes;
     let file = shared.lock().quota_history.files.get(&id).copied();
-    if file.is_some_and(|file| bytes != pattern(id, file.length as usize)) {
+    let bytes = mount.read_file(ino).await?.bytes;
+    let length = bytes.len() as u64;
+    if file.is_some_and(|file| !file.visible_lengths().contains(&length))
+        || bytes != pattern(id, bytes.len())
+    {
         shared.record_violation(format!(
             "file {id} under the quota is incomplete or corrupt: {} bytes for {file:?}",
             bytes.len()

@@ -150,7 +150,8 @@ impl HonestTenant<'_> {
         }
         shared.lock().expiry.record_close(ino);
         if written.is_err() {
-            mount.fs.release_orphan_handle(handle).await;
+            // The call has already been judged, and the file stays empty.
+            _ = mount.close(handle).await;
             return written;
         }
         self.call("close", mount.close(handle)).await?;

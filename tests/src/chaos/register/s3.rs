@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::{self, Runtime};
 
 use super::{
-    DIRECTORIES, EPOCH_NS, NAMES, ROOT, Register, content, directory, object_name, own_file,
-    value_of, write_new_file,
+    DIRECTORIES, EPOCH_NS, NAMES, ROOT, Register, content, directory, object_name,
+    overwritten_value_of, own_file, value_of, write_new_file,
 };
 use crate::{
     Cluster,
@@ -296,8 +296,13 @@ impl S3Worker {
         Ok(())
     }
 
-    /// Reads an object. Anything but the complete content of one commit is a violation.
-    fn get(&mut self, client: &AmazonS3, key: &ObjectKey) -> Result<GetOutcome> {
+    /// Reads an object. Content for which `decode` finds no value is a violation.
+    fn get(
+        &mut self,
+        client: &AmazonS3,
+        key: &ObjectKey,
+        decode: fn(&[u8]) -> Option<u64>,
+    ) -> Result<GetOutcome> {
         let request = async {
             let response = match client.get(key).await {
                 Ok(response) => response,
@@ -312,7 +317,7 @@ impl S3Worker {
             Ok(None) => return Ok(GetOutcome::Missing),
             Err(_) => return Ok(GetOutcome::Failed),
         };
-        let Some(value) = value_of(&bytes) else {
+        let Some(value) = decode(&bytes) else {
             let text = format!("GET {key}: {} bytes that no worker wrote", bytes.len());
             self.register.worker.journal.violation(text)?;
             return Ok(GetOutcome::Failed);
@@ -323,7 +328,7 @@ impl S3Worker {
     /// Reads a shared name, and records the read.
     fn lookup(&mut self, client: &AmazonS3, object: Object, name: u8) -> Result<GetOutcome> {
         let called = now();
-        let got = self.get(client, &object_key(object, name))?;
+        let got = self.get(client, &object_key(object, name), value_of)?;
         let outcome = match got {
             GetOutcome::Found { value, .. } => Outcome::Found(value),
             GetOutcome::Missing => Outcome::Missing,
@@ -339,7 +344,7 @@ impl S3Worker {
         let writer = self.register.worker.rng.below(OVERWRITING_WORKERS);
         let called = now();
         let (object, name) = own_file(writer, called / EPOCH_NS);
-        let value = match self.get(client, &ObjectKey::from(name))? {
+        let value = match self.get(client, &ObjectKey::from(name), overwritten_value_of)? {
             GetOutcome::Found { value, .. } => value,
             GetOutcome::Missing => 0,
             GetOutcome::Failed => return Ok(()),

@@ -11,8 +11,40 @@ use dfs_tests::{Cluster, Output, bins, cluster, crash, files, process, require, 
 use super::{CrashFixture, builder, content, name};
 
 #[test]
-fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
+fn mount_crash_leaves_the_last_commit_of_a_new_file() -> Result<()> {
     let mut case = CrashFixture::start(builder())?;
+    case.write_many(2)?;
+    // The first commit creates the file, and the second one has its data.
+    let whole = content(5);
+    for (number, point, left) in [
+        (2, "create-acknowledged", None),
+        (3, "commit-acknowledged", Some(&[][..])),
+        (4, "commit-chunks-stored:2", Some(&[][..])),
+        (5, "commit-acknowledged:2", Some(&whole[..])),
+    ] {
+        case.mount.arm(point)?;
+        let path = case.mount.join(name(number));
+        ensure!(
+            files::write(&path, &content(number)).is_err(),
+            "{point}: the write must fail when the mount crashes"
+        );
+        case.mount.await_crash(point)?;
+        let found = path.try_exists()?.then(|| fs::read(&path)).transpose()?;
+        ensure!(
+            found.as_deref() == left,
+            "{point}: the file has {:?} bytes",
+            found.map(|bytes| bytes.len())
+        );
+    }
+    case.acknowledged.push(5);
+    case.finish()
+}
+
+#[test]
+fn mount_crash_leaves_complete_file_or_none() -> Result<()> {
+    let mut cluster = builder().start()?;
+    let mount = cluster.mount_with("visibility=commit")?;
+    let mut case = CrashFixture::with_mount(cluster, mount)?;
     case.write_many(2)?;
     // The chunk is stored but never committed, so it is deleted. The leader dies during the
     // deletion too.
@@ -81,7 +113,7 @@ fn staged_clone_is_collected_after_mount_crash() -> Result<()> {
         "the copy must fail when the mount crashes"
     );
     case.mount.await_crash("commit-staged")?;
-    ensure!(!copy.exists(), "a file that was never committed");
+    ensure!(fs::read(&copy)?.is_empty(), "data that was never committed");
     // Only the staging inode refers to the chunk now.
     case.remove()?;
     case.finish()
@@ -96,8 +128,9 @@ fn lost_response_is_replayed() -> Result<()> {
     case.under_load(|cluster| cluster.await_crash("meta-1", "inodes-leased"))?;
     // Below a default ACL, the mount reserves no name locally.
     files::sh("setfacl -d -m o::r \"$1\"", &[case.mount.path()])?;
-    // Files are created with O_EXCL, so a request that took effect twice would fail.
-    for point in ["name-reserved:3", "commit-applied:3"] {
+    // Files are created with O_EXCL, so a request that took effect twice would fail. Each file
+    // takes two commits, so one of the last two points hits a creation and the other one its data.
+    for point in ["name-reserved:3", "commit-applied:3", "commit-applied:4"] {
         case.crash_under_load("meta-1", point)?;
     }
     case.finish()

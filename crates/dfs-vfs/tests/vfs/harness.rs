@@ -15,7 +15,7 @@ use dfs_types::{
 };
 use dfs_vfs::{
     CacheMode, Caller, CheckpointLog, Error, FileSystem, KernelCache, LockWait, MountOptions,
-    OpenMode, SetIdDecision, WriteOffset,
+    OpenMode, SetIdDecision, Visibility, WriteOffset,
 };
 use parking_lot::Mutex;
 
@@ -90,6 +90,14 @@ pub(crate) fn options() -> MountOptions {
         commit_interval: Duration::ZERO,
         attr_timeout: Duration::from_secs(10),
         ..MountOptions::default()
+    }
+}
+
+/// Like [`options`], but a file that open(2) creates or truncates is hidden.
+pub(crate) fn hiding() -> MountOptions {
+    MountOptions {
+        visibility: Visibility::Commit,
+        ..options()
     }
 }
 

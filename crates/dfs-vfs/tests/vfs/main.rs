@@ -5,6 +5,7 @@
 mod harness;
 mod locks;
 mod names;
+mod outages;
 mod page_cache;
 mod rules;
 mod salvage;

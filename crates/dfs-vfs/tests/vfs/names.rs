@@ -8,12 +8,12 @@ use dfs_types::{SetAttr, checksum, lock::LockClass};
 use dfs_vfs::{FallocateMode, MountOptions, OpenMode, XattrSetMode};
 use libc::{ENOENT, ESTALE, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-use crate::harness::{File, Mount, NOBODY, ROOT, ROOT_USER, errno, options};
+use crate::harness::{File, Mount, NOBODY, ROOT, ROOT_USER, errno, hiding, options};
 
 #[tokio::test]
-async fn uncommitted_file_is_visible_only_on_its_mount() {
+async fn hidden_file_is_visible_only_on_its_mount() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     let b = Mount::new(&cluster).await;
     let dir = a
         .mkdir(ROOT, b"d", 0o755, ROOT_USER)
@@ -54,56 +54,60 @@ async fn uncommitted_file_is_visible_only_on_its_mount() {
 
 #[tokio::test]
 async fn rename_and_link_commit_an_uncommitted_file() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let moved = a.file("moved", O_CREAT | O_WRONLY).await;
-    let replaced = a.file("target", O_CREAT | O_EXCL | O_WRONLY).await;
-    let linked = a.file("linked", O_CREAT | O_WRONLY).await;
-    moved.pwrite(0, "moved").await.unwrap();
-    replaced.pwrite(0, "replaced").await.unwrap();
-    linked.pwrite(0, "linked").await.unwrap();
-    a.rename(
-        (ROOT, b"moved"),
-        (ROOT, b"target"),
-        RenameFlags::default(),
-        ROOT_USER,
-    )
-    .await
-    .unwrap();
-    assert_eq!(
-        a.link(linked.ino, ROOT, b"link").await.unwrap().attr.nlink,
-        2
-    );
-    assert_eq!(replaced.attr().await.nlink, 0);
-    assert_eq!(replaced.content().await.unwrap(), "replaced");
-    replaced.close().await.unwrap();
-    for mount in [&a, &b] {
-        assert_eq!(mount.list(ROOT).await, ["link", "linked", "target"]);
-        assert_eq!(mount.cat("target").await.unwrap(), "moved");
-        assert_eq!(mount.cat("link").await.unwrap(), "linked");
+    for options in [options(), hiding()] {
+        let cluster = LocalCluster::start().await;
+        let a = Mount::with(&cluster, options).await;
+        let b = Mount::new(&cluster).await;
+        let moved = a.file("moved", O_CREAT | O_WRONLY).await;
+        let replaced = a.file("target", O_CREAT | O_EXCL | O_WRONLY).await;
+        let linked = a.file("linked", O_CREAT | O_WRONLY).await;
+        moved.pwrite(0, "moved").await.unwrap();
+        replaced.pwrite(0, "replaced").await.unwrap();
+        linked.pwrite(0, "linked").await.unwrap();
+        a.rename(
+            (ROOT, b"moved"),
+            (ROOT, b"target"),
+            RenameFlags::default(),
+            ROOT_USER,
+        )
+        .await
+        .unwrap();
+        assert_eq!(
+            a.link(linked.ino, ROOT, b"link").await.unwrap().attr.nlink,
+            2
+        );
+        assert_eq!(replaced.attr().await.nlink, 0);
+        assert_eq!(replaced.content().await.unwrap(), "replaced");
+        replaced.close().await.unwrap();
+        for mount in [&a, &b] {
+            assert_eq!(mount.list(ROOT).await, ["link", "linked", "target"]);
+            assert_eq!(mount.cat("target").await.unwrap(), "moved");
+            assert_eq!(mount.cat("link").await.unwrap(), "linked");
+        }
     }
 }
 
 #[tokio::test]
 async fn remote_rename_takes_the_name_of_an_uncommitted_file() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let file = a.file("f", O_CREAT | O_WRONLY).await;
-    file.pwrite(0, "loser").await.unwrap();
-    b.put("other", "winner").await;
-    b.rename(
-        (ROOT, b"other"),
-        (ROOT, b"f"),
-        RenameFlags::default(),
-        ROOT_USER,
-    )
-    .await
-    .unwrap();
-    assert_eq!(a.cat("f").await.unwrap(), "winner");
-    file.close().await.unwrap();
-    assert_eq!(b.cat("f").await.unwrap(), "winner");
+    for options in [options(), hiding()] {
+        let cluster = LocalCluster::start().await;
+        let a = Mount::with(&cluster, options).await;
+        let b = Mount::new(&cluster).await;
+        let file = a.file("f", O_CREAT | O_WRONLY).await;
+        file.pwrite(0, "loser").await.unwrap();
+        b.put("other", "winner").await;
+        b.rename(
+            (ROOT, b"other"),
+            (ROOT, b"f"),
+            RenameFlags::default(),
+            ROOT_USER,
+        )
+        .await
+        .unwrap();
+        assert_eq!(a.cat("f").await.unwrap(), "winner");
+        file.close().await.unwrap();
+        assert_eq!(b.cat("f").await.unwrap(), "winner");
+    }
 }
 
 #[tokio::test]
@@ -296,7 +300,7 @@ async fn file_handles_resolve_within_the_mounted_subtree() {
 #[tokio::test]
 async fn create_grants_no_access_that_the_mode_denies() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     let b = Mount::new(&cluster).await;
     let file = a.file("f", O_CREAT | O_WRONLY).await;
     file.pwrite(0, "data").await.unwrap();
@@ -378,7 +382,7 @@ async fn attributes_after_local_changes_need_no_rpc() {
     let mut cluster = LocalCluster::start().await;
     let long_lease = MountOptions {
         attr_timeout: Duration::from_secs(60),
-        ..options()
+        ..hiding()
     };
     let a = Mount::impatient(&cluster, long_lease).await;
     let dir = a
@@ -438,8 +442,8 @@ async fn locks_exclude_other_mounts_and_end_with_their_descriptor() {
 #[tokio::test]
 async fn listing_keeps_its_position_while_entries_are_removed() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    // More than one page: committed directories between uncommitted files.
+    let a = Mount::with(&cluster, hiding()).await;
+    // More than one page: committed directories between hidden files.
     let names: Vec<String> = (0..2200).map(|number| format!("{number:04}")).collect();
     let (files, dirs): (Vec<_>, Vec<_>) = names.iter().partition(|name| name.ends_with("00"));
     for batch in dirs.chunks(100) {
@@ -496,9 +500,9 @@ async fn clone_has_the_checksum_of_its_range() {
 }
 
 #[tokio::test]
-async fn cancelled_open_leaves_no_change() {
+async fn cancelled_open_of_a_hidden_file_leaves_no_change() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     a.put("old", "data").await;
     for name in ["old", "new"] {
         let file = a.file(name, O_CREAT | O_TRUNC | O_WRONLY).await;
@@ -510,25 +514,27 @@ async fn cancelled_open_leaves_no_change() {
 
 #[tokio::test]
 async fn sticky_bit_protects_the_files_of_another_mount() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let dir = a
-        .mkdir(ROOT, b"tmp", 0o1777, ROOT_USER)
-        .await
-        .unwrap()
-        .attr
-        .ino;
-    let own = b.create_as(dir, "own", 0o644, O_WRONLY, NOBODY).await;
-    own.unwrap().close().await.unwrap();
-    let file = a
-        .create_as(dir, "f", 0o600, O_WRONLY | O_EXCL, ROOT_USER)
-        .await
-        .unwrap();
-    let replace = || b.rename((dir, b"own"), (dir, b"f"), RenameFlags::default(), NOBODY);
-    assert_eq!(errno(replace().await), libc::EPERM);
-    file.close().await.unwrap();
-    assert_eq!(errno(replace().await), libc::EPERM);
-    assert_eq!(errno(b.unlink(dir, b"f", NOBODY).await), libc::EPERM);
-    b.unlink(dir, b"own", NOBODY).await.unwrap();
+    for options in [options(), hiding()] {
+        let cluster = LocalCluster::start().await;
+        let a = Mount::with(&cluster, options).await;
+        let b = Mount::new(&cluster).await;
+        let dir = a
+            .mkdir(ROOT, b"tmp", 0o1777, ROOT_USER)
+            .await
+            .unwrap()
+            .attr
+            .ino;
+        let own = b.create_as(dir, "own", 0o644, O_WRONLY, NOBODY).await;
+        own.unwrap().close().await.unwrap();
+        let file = a
+            .create_as(dir, "f", 0o600, O_WRONLY | O_EXCL, ROOT_USER)
+            .await
+            .unwrap();
+        let replace = || b.rename((dir, b"own"), (dir, b"f"), RenameFlags::default(), NOBODY);
+        assert_eq!(errno(replace().await), libc::EPERM);
+        file.close().await.unwrap();
+        assert_eq!(errno(replace().await), libc::EPERM);
+        assert_eq!(errno(b.unlink(dir, b"f", NOBODY).await), libc::EPERM);
+        b.unlink(dir, b"own", NOBODY).await.unwrap();
+    }
 }

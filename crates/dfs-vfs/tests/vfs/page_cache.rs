@@ -63,7 +63,10 @@ async fn feed_reset_invalidates_the_pages_of_a_changed_open_file() {
     b.start();
     wait_until("it is invalidated", || !b.kernel.notifications().is_empty()).await;
     assert_eq!(file.content().await.unwrap(), "two");
-    a.put("f", "three").await;
+    // A rewrite would be two commits, and cause either one invalidation or two.
+    let writer = a.file("f", O_WRONLY).await;
+    writer.pwrite(0, "six").await.unwrap();
+    writer.close().await.unwrap();
     wait_until_async("it is invalidated again", async || {
         b.kernel.notifications().len() == 2
     })
@@ -72,7 +75,7 @@ async fn feed_reset_invalidates_the_pages_of_a_changed_open_file() {
         b.kernel.notifications(),
         [PageNotification::Invalidate(ino); 2]
     );
-    assert_eq!(file.content().await.unwrap(), "three");
+    assert_eq!(file.content().await.unwrap(), "six");
 }
 
 #[tokio::test]
@@ -135,9 +138,16 @@ async fn append_at_an_unexpected_offset_invalidates_the_pages() {
     a.write(file.handle, WriteOffset::End { expected: 1 }, b"two")
         .await
         .unwrap();
-    wait_until("it is invalidated", || {
-        a.kernel.notifications() == [PageNotification::Invalidate(ino)]
+    wait_until("the kernel is notified", || {
+        a.kernel.notifications().len() >= 3
     })
     .await;
+    // Extending the size leaves an empty page in the cache, which is dropped too.
+    let expected = [
+        PageNotification::Invalidate(ino),
+        PageNotification::Extend(ino, 6),
+        PageNotification::Invalidate(ino),
+    ];
+    assert_eq!(a.kernel.notifications(), expected);
     assert_eq!(a.cat("f").await.unwrap(), "onetwo");
 }

@@ -10,10 +10,14 @@ use dfs_local_cluster::LocalCluster;
 use dfs_test_wait::{wait_until, wait_until_async};
 use dfs_types::{SetAttr, SetTime, Timestamp, lock::LockClass};
 use dfs_vfs::{Caller, CheckpointLog, FallocateMode, MountOptions, Visibility, WriteOffset};
-use libc::{EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
+use libc::{EDQUOT, EIO, EPERM, O_APPEND, O_CREAT, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-use crate::harness::{
-    LONG_DEADLINE, Mount, NOBODY, ROOT, ROOT_USER, connect, errno, options, with_stopped_clock,
+use crate::{
+    harness::{
+        LONG_DEADLINE, Mount, NOBODY, ROOT, ROOT_USER, connect, errno, hiding, options,
+        with_stopped_clock,
+    },
+    subvolumes::{create, limit_bytes, put, subvolume},
 };
 
 fn periodic() -> MountOptions {
@@ -93,9 +97,9 @@ async fn f2_close_fsync_unlock_and_last_release_commit() {
 }
 
 #[tokio::test]
-async fn f2_small_file_with_attributes_is_one_commit() {
+async fn f2_small_hidden_file_with_attributes_is_one_commit() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     let b = Mount::new(&cluster).await;
     a.put("leases inode numbers", "").await;
     let entries = cluster.raft(0).status().applied_index;
@@ -147,9 +151,13 @@ async fn f2_later_commit_keeps_attributes_of_a_shared_file() {
 }
 
 #[tokio::test]
-async fn f3_private_files_wait_for_their_writer_and_shared_ones_do_not() {
+async fn f3_hidden_files_wait_for_their_writer_and_logs_do_not() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::with(&cluster, periodic()).await;
+    let hiding = MountOptions {
+        visibility: Visibility::Commit,
+        ..periodic()
+    };
+    let a = Mount::with(&cluster, hiding).await;
     let b = Mount::new(&cluster).await;
     a.put("rewritten", "old").await;
     let new = a.file("new", O_CREAT | O_WRONLY).await;
@@ -167,11 +175,15 @@ async fn f3_private_files_wait_for_their_writer_and_shared_ones_do_not() {
     a.syncfs().await.unwrap();
     log.append("!").await.unwrap();
     redirected.pwrite(4, "!").await.unwrap();
-    for name in ["log", "redirected"] {
-        wait_until_async(name, async || b.cat(name).await.unwrap() == "data!").await;
-    }
+    wait_until_async("the log is committed", async || {
+        b.cat("log").await.unwrap() == "data!"
+    })
+    .await;
+    assert_eq!(b.cat("redirected").await, None);
     assert_eq!(b.cat("new").await, None);
     assert_eq!(b.cat("rewritten").await.unwrap(), "old");
+    redirected.close().await.unwrap();
+    assert_eq!(b.cat("redirected").await.unwrap(), "data!");
     new.close().await.unwrap();
     rewritten.close().await.unwrap();
     assert_eq!(b.cat("new").await.unwrap(), "data");
@@ -231,28 +243,31 @@ async fn f4_ranges_and_appends_of_two_mounts_merge() {
 
 #[tokio::test]
 async fn f4_unlink_of_a_jointly_created_file_frees_the_name_on_all_mounts() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::unnotified(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let unlinked = a.file("f", O_CREAT | O_RDWR).await;
-    let joined = b.file("f", O_CREAT | O_RDWR).await;
-    a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
-    assert_ne!(a.put("f", "new").await, unlinked.ino);
-    joined.pwrite(0, "old").await.unwrap();
-    joined.close().await.unwrap();
-    assert_eq!(b.cat("f").await.unwrap(), "new");
+    for options in [options(), hiding()] {
+        let cluster = LocalCluster::start().await;
+        let client = connect(&cluster, LONG_DEADLINE).await;
+        let a = Mount::stopped(client, options, CheckpointLog::default());
+        let b = Mount::with(&cluster, options).await;
+        let unlinked = a.file("f", O_CREAT | O_RDWR).await;
+        let joined = b.file("f", O_CREAT | O_RDWR).await;
+        a.unlink(ROOT, b"f", ROOT_USER).await.unwrap();
+        assert_ne!(a.put("f", "new").await, unlinked.ino);
+        joined.pwrite(0, "old").await.unwrap();
+        joined.close().await.unwrap();
+        assert_eq!(b.cat("f").await.unwrap(), "new");
 
-    // The other mount commits first.
-    let _unlinked = a.file("g", O_CREAT | O_RDWR).await;
-    b.put("g", "old").await;
-    a.unlink(ROOT, b"g", ROOT_USER).await.unwrap();
-    assert_eq!(b.cat("g").await, None);
+        // The other mount commits first.
+        let _unlinked = a.file("g", O_CREAT | O_RDWR).await;
+        b.put("g", "old").await;
+        a.unlink(ROOT, b"g", ROOT_USER).await.unwrap();
+        assert_eq!(b.cat("g").await, None);
+    }
 }
 
 #[tokio::test]
-async fn f4_other_users_cannot_join_an_uncommitted_file() {
+async fn f4_other_users_cannot_join_a_hidden_file() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     let b = Mount::new(&cluster).await;
     let file = a.file("f", O_CREAT | O_EXCL | O_WRONLY).await;
     a.setattr(file.ino, None, None, chmod(0o600), ROOT_USER)
@@ -265,7 +280,7 @@ async fn f4_other_users_cannot_join_an_uncommitted_file() {
 #[tokio::test]
 async fn f3_permissions_of_a_rewritten_file_change_at_once() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
     let b = Mount::new(&cluster).await;
     let ino = a.put("f", "old").await;
     let file = a.file("f", O_WRONLY | O_TRUNC).await;
@@ -284,25 +299,27 @@ async fn f3_permissions_of_a_rewritten_file_change_at_once() {
 
 #[tokio::test]
 async fn f3_rename_and_link_commit_a_rewritten_file() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let ino = a.put("tmp", "leftover").await;
-    let file = a.file("tmp", O_WRONLY | O_TRUNC).await;
-    file.pwrite(0, "renamed").await.unwrap();
-    a.rename(
-        (ROOT, b"tmp"),
-        (ROOT, b"final"),
-        RenameFlags::default(),
-        ROOT_USER,
-    )
-    .await
-    .unwrap();
-    assert_eq!(b.cat("final").await.unwrap(), "renamed");
-    let file = a.file("final", O_WRONLY | O_TRUNC).await;
-    file.pwrite(0, "linked").await.unwrap();
-    a.link(ino, ROOT, b"link").await.unwrap();
-    assert_eq!(b.cat("link").await.unwrap(), "linked");
+    for options in [options(), hiding()] {
+        let cluster = LocalCluster::start().await;
+        let a = Mount::with(&cluster, options).await;
+        let b = Mount::new(&cluster).await;
+        let ino = a.put("tmp", "leftover").await;
+        let file = a.file("tmp", O_WRONLY | O_TRUNC).await;
+        file.pwrite(0, "renamed").await.unwrap();
+        a.rename(
+            (ROOT, b"tmp"),
+            (ROOT, b"final"),
+            RenameFlags::default(),
+            ROOT_USER,
+        )
+        .await
+        .unwrap();
+        assert_eq!(b.cat("final").await.unwrap(), "renamed");
+        let file = a.file("final", O_WRONLY | O_TRUNC).await;
+        file.pwrite(0, "linked").await.unwrap();
+        a.link(ino, ROOT, b"link").await.unwrap();
+        assert_eq!(b.cat("link").await.unwrap(), "linked");
+    }
 }
 
 #[tokio::test]
@@ -352,10 +369,11 @@ async fn checksum_of_a_huge_hole_does_not_block_the_mount() {
 }
 
 #[tokio::test]
-async fn f4_concurrent_rewrites_do_not_mix() {
+async fn f4_concurrent_hidden_rewrites_do_not_mix() {
     let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::unnotified(&cluster).await;
+    let a = Mount::with(&cluster, hiding()).await;
+    let client = connect(&cluster, LONG_DEADLINE).await;
+    let b = Mount::stopped(client, hiding(), CheckpointLog::default());
     let short = b.file("f", O_CREAT | O_TRUNC | O_WRONLY).await;
     short.pwrite(0, "short").await.unwrap();
     a.put("f", "a longer content").await;
@@ -487,54 +505,83 @@ async fn f5_open_files_outlast_a_metadata_outage() {
 
 #[tokio::test]
 async fn f6_failed_commit_is_reported_to_every_open_descriptor() {
-    let mut cluster = LocalCluster::start().await;
-    let a = Mount::impatient(&cluster, options()).await;
-    a.put("f", "old").await;
-    let writer = a.file("f", O_RDWR).await;
-    let bystander = a.file("f", O_RDWR).await;
-    let appender = a.file("f", O_WRONLY | O_APPEND).await;
-    let reader = a.file("f", O_RDONLY).await;
-    let new = a.file("new", O_CREAT | O_RDWR).await;
-    let new_reader = a.file("new", O_RDONLY).await;
-    cluster.stop_storage(0).await;
-    cluster.stop_storage(1).await;
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, hiding()).await;
+    let (dir, id) = subvolume(&cluster, &a).await;
+    let ino = put(&a, dir, "f", "old").await;
+    let writer = a.open_inode(ino, O_RDWR).await.unwrap();
+    let bystander = a.open_inode(ino, O_RDWR).await.unwrap();
+    let appender = a.open_inode(ino, O_WRONLY | O_APPEND).await.unwrap();
+    let reader = a.open_inode(ino, O_RDONLY).await.unwrap();
+    let new = create(&a, dir, "new").await.unwrap();
+    let new_reader = a.open_inode(new.ino, O_RDONLY).await.unwrap();
     writer.pwrite(0, "lost").await.unwrap();
     new.pwrite(0, "lost").await.unwrap();
+    limit_bytes(&cluster, id, 3).await;
     let (synced, flushed) = tokio::join!(writer.fsync(), new.flush());
-    assert_eq!((errno(synced), errno(flushed)), (EIO, EIO));
-    cluster.start_storage(0).await;
-    cluster.start_storage(1).await;
+    assert_eq!((errno(synced), errno(flushed)), (EDQUOT, EDQUOT));
+    limit_bytes(&cluster, id, 1 << 30).await;
 
     for file in [&writer, &bystander, &new, &writer] {
-        assert_eq!(errno(file.pwrite(0, "x").await), EIO);
-        assert_eq!(errno(file.fsync().await), EIO);
-        assert_eq!(errno(file.flush().await), EIO);
+        assert_eq!(errno(file.pwrite(0, "x").await), EDQUOT);
+        assert_eq!(errno(file.fsync().await), EDQUOT);
+        assert_eq!(errno(file.flush().await), EDQUOT);
     }
     assert_eq!(errno(new_reader.content().await), EIO);
-    assert_eq!(a.cat("new").await, None);
+    assert_eq!(errno(a.lookup(dir, b"new", ROOT_USER).await), libc::ENOENT);
     assert_eq!(reader.content().await.unwrap(), "old");
     assert_eq!(
         (errno(reader.fsync().await), errno(reader.fsync().await)),
-        (EIO, 0)
+        (EDQUOT, 0)
     );
-    assert_eq!(errno(appender.append("x").await), EIO);
-    assert_eq!(errno(appender.fsync().await), EIO);
-    assert_eq!(errno(appender.flush().await), EIO);
+    assert_eq!(errno(appender.append("x").await), EDQUOT);
+    assert_eq!(errno(appender.fsync().await), EDQUOT);
+    assert_eq!(errno(appender.flush().await), EDQUOT);
 
-    let b = Mount::new(&cluster).await;
-    b.put("waits for the storage nodes", "x").await;
     appender.append("+").await.unwrap();
     appender.close().await.unwrap();
-    let later = a.file("f", O_WRONLY).await;
+    let later = a.open_inode(ino, O_WRONLY).await.unwrap();
     later.pwrite(0, "O").await.unwrap();
     // The kernel may write pages back through a failed handle.
     a.write(writer.handle, WriteOffset::Mapped(1), b"L")
         .await
         .unwrap();
     later.close().await.unwrap();
-    assert_eq!(b.cat("f").await.unwrap(), "OLd+");
-    a.put("new", "second try").await;
-    assert_eq!(b.cat("new").await.unwrap(), "second try");
+    let second = put(&a, dir, "new", "second try").await;
+    let b = Mount::new(&cluster).await;
+    assert_eq!(b.list(dir).await, ["f", "new"]);
+    for (ino, content) in [(ino, "OLd+"), (second, "second try")] {
+        let file = b.open_inode(ino, O_RDONLY).await.unwrap();
+        assert_eq!(file.content().await.unwrap(), content);
+    }
+}
+
+#[tokio::test]
+async fn f2_rename_fails_while_a_writer_has_an_unreported_failed_commit() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::new(&cluster).await;
+    let (dir, id) = subvolume(&cluster, &a).await;
+    let target = put(&a, dir, "final", "old").await;
+    let file = create(&a, dir, "tmp").await.unwrap();
+    file.pwrite(0, "lost").await.unwrap();
+    limit_bytes(&cluster, id, 3).await;
+    // This commit fails like one in the background: no call of the writer reports it.
+    assert_eq!(errno(a.syncfs().await), EDQUOT);
+    limit_bytes(&cluster, id, 1 << 30).await;
+
+    let renamed = a.rename(
+        (dir, b"tmp"),
+        (dir, b"final"),
+        RenameFlags::default(),
+        ROOT_USER,
+    );
+    assert_eq!(errno(renamed.await), EDQUOT);
+    assert_eq!(errno(a.link(file.ino, dir, b"link").await), EDQUOT);
+    assert_eq!(errno(file.close().await), EDQUOT);
+    let b = Mount::new(&cluster).await;
+    assert_eq!(b.list(dir).await, ["final", "tmp"]);
+    let found = b.lookup(dir, b"final", ROOT_USER).await.unwrap();
+    assert_eq!(found.attr.ino, target);
 }
 
 #[tokio::test]

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 
 use dfs_fsm::Command;
 use dfs_local_cluster::LocalCluster;
-use dfs_proto::v1::{self, log_subvolume::Change};
 use dfs_test_wait::wait_until_async;
-use dfs_types::{lock::LockClass, subvolume::Quota};
+use dfs_types::lock::LockClass;
 use dfs_vfs::WriteOffset;
 use libc::{EDQUOT, EIO, O_APPEND, O_CREAT, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY};
 
 use crate::{
-    harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, errno, options},
-    subvolumes::{create, propose, subvolume},
+    harness::{LONG_DEADLINE, Mount, ROOT, ROOT_USER, connect, errno, hiding, options},
+    subvolumes::{create, limit_bytes, subvolume},
 };
 
 /// Syncs `mount`, and returns the content of what it has saved by the path of the failed file.
@@ -56,15 +55,7 @@ async fn data_over_the_quota_is_saved() {
     let mount = Mount::new(&cluster).await;
     let (root, id) = subvolume(&cluster, &mount).await;
     let text = large_text();
-    let limit_bytes = |bytes: usize| {
-        let quota = Quota {
-            bytes: Some(bytes as u64),
-            inodes: None,
-        };
-        let change = v1::LogSubvolume::new(id, Change::SetQuota(quota.into()));
-        propose(&cluster, change)
-    };
-    limit_bytes(text.len() + 10_000).await;
+    limit_bytes(&cluster, id, text.len() + 10_000).await;
     let large = create(&mount, root, "large").await.unwrap();
     let log = create(&mount, root, "log").await.unwrap();
     log.pwrite(0, "old").await.unwrap();
@@ -77,7 +68,7 @@ async fn data_over_the_quota_is_saved() {
     }
     large.pwrite(0, &text).await.unwrap();
     // Accepted writes have their space, unless the quota is lowered.
-    limit_bytes(3).await;
+    limit_bytes(&cluster, id, 3).await;
 
     for file in [large, log, scattered] {
         assert_eq!(errno(file.close().await), EDQUOT);
@@ -89,7 +80,11 @@ async fn data_over_the_quota_is_saved() {
     ];
     let saved = salvaged(&cluster, &mount).await;
     assert!(saved == expected(&files), "{:?}", saved.keys());
-    assert_eq!(mount.list(root).await, ["log"]);
+    assert_eq!(mount.list(root).await, ["large", "log", "scattered"]);
+    for (name, size) in [("large", 0), ("log", 3), ("scattered", 0)] {
+        let found = mount.lookup(root, name.as_bytes(), ROOT_USER).await;
+        assert_eq!(found.unwrap().attr.size, size, "{name}");
+    }
 }
 
 async fn expire_sessions(cluster: &LocalCluster) {
@@ -109,9 +104,9 @@ async fn expire_sessions(cluster: &LocalCluster) {
 }
 
 #[tokio::test]
-async fn data_that_conflicts_after_session_expiry_is_saved() {
+async fn hidden_files_that_conflict_after_session_expiry_are_saved() {
     let cluster = LocalCluster::start().await;
-    let mount = Mount::new(&cluster).await;
+    let mount = Mount::with(&cluster, hiding()).await;
     let text = large_text();
     mount.put("patched", "old").await;
     mount.put("rewritten", "old").await;
@@ -151,6 +146,43 @@ async fn data_that_conflicts_after_session_expiry_is_saved() {
 }
 
 #[tokio::test]
+async fn data_that_conflicts_after_session_expiry_is_saved() {
+    let cluster = LocalCluster::start().await;
+    let mount = Mount::new(&cluster).await;
+    mount.put("rewritten", "old").await;
+    let dir = mount.mkdir(ROOT, b"d", 0o755, ROOT_USER).await.unwrap();
+    let rewritten = mount.file("rewritten", O_WRONLY | O_TRUNC).await;
+    let new = mount.file("new", O_CREAT | O_WRONLY).await;
+    let untouched = create(&mount, dir.attr.ino, "untouched").await.unwrap();
+    for file in [&rewritten, &new, &untouched] {
+        file.pwrite(0, "mine").await.unwrap();
+    }
+    expire_sessions(&cluster).await;
+
+    let other = Mount::new(&cluster).await;
+    for name in ["rewritten", "new"] {
+        other.put(name, "two").await;
+    }
+    // The name was committed at open, so it outlasts the session.
+    assert_eq!(
+        errno(other.rmdir(ROOT, b"d", ROOT_USER).await),
+        libc::ENOTEMPTY
+    );
+    for file in [rewritten, new] {
+        assert_ne!(errno(file.close().await), 0);
+    }
+    let ino = untouched.ino;
+    untouched.close().await.unwrap();
+    let files = [("/new", "mine"), ("/rewritten", "mine")];
+    assert_eq!(salvaged(&cluster, &mount).await, expected(&files));
+    for name in ["rewritten", "new"] {
+        assert_eq!(other.cat(name).await.unwrap(), "two");
+    }
+    let committed = other.open_inode(ino, libc::O_RDONLY).await.unwrap();
+    assert_eq!(committed.content().await.unwrap(), "mine");
+}
+
+#[tokio::test]
 async fn data_under_a_lost_lock_is_saved_and_not_committed() {
     let cluster = LocalCluster::start().await;
     let mount = Mount::new(&cluster).await;
@@ -176,7 +208,7 @@ async fn data_under_a_lost_lock_is_saved_and_not_committed() {
 }
 
 #[tokio::test]
-async fn data_of_a_close_that_times_out_is_saved_after_the_outage() {
+async fn data_of_a_close_that_times_out_is_committed_and_not_saved() {
     let mut cluster = LocalCluster::start().await;
     let mount = Mount::impatient(&cluster, options()).await;
     let file = mount.file("f", O_CREAT | O_WRONLY).await;
@@ -186,26 +218,19 @@ async fn data_of_a_close_that_times_out_is_saved_after_the_outage() {
     assert_eq!(errno(file.close().await), EIO);
     cluster.start_storage(0).await;
     cluster.start_storage(1).await;
-    // The nodes may take longer than the short deadline to return.
-    wait_until_async("the data is saved", async || {
-        mount.fsyncdir(ROOT).await.is_ok()
+    // Only the background commit can end this wait, because the mount gets no further call.
+    let other = Mount::new(&cluster).await;
+    wait_until_async("the data is committed", async || {
+        other.cat("f").await.unwrap() == "data"
     })
     .await;
-    assert_eq!(
-        salvaged(&cluster, &mount).await,
-        expected(&[("/f", "data")])
-    );
-    assert!(mount.list(ROOT).await.is_empty());
+    assert_eq!(salvaged(&cluster, &mount).await, expected(&[]));
 }
 
 #[tokio::test]
 async fn hidden_file_in_a_directory_that_another_mount_removes_is_saved() {
     let cluster = LocalCluster::start().await;
-    let hiding = dfs_vfs::MountOptions {
-        visibility: dfs_vfs::Visibility::Commit,
-        ..options()
-    };
-    let mount = Mount::with(&cluster, hiding).await;
+    let mount = Mount::with(&cluster, hiding()).await;
     let other = Mount::new(&cluster).await;
     // The creator of a directory reserves names under its exclusive lease, and others at the leader.
     for (creator, name, flags) in [(&mount, "f", 0), (&other, "g", 0), (&mount, "h", O_EXCL)] {

@@ -37,6 +37,16 @@ pub(crate) async fn subvolume(cluster: &LocalCluster, mount: &Mount) -> (InodeId
     }
 }
 
+/// Sets the quota of a subvolume. A limit below its accepted writes makes their commits fail.
+pub(crate) async fn limit_bytes(cluster: &LocalCluster, id: SubvolumeId, bytes: usize) {
+    let quota = Quota {
+        bytes: Some(bytes as u64),
+        inodes: None,
+    };
+    let change = v1::LogSubvolume::new(id, Change::SetQuota(quota.into()));
+    propose(cluster, change).await;
+}
+
 pub(crate) async fn create<'a>(
     mount: &'a Mount,
     dir: InodeId,
@@ -45,7 +55,7 @@ pub(crate) async fn create<'a>(
     mount.create_as(dir, name, 0o644, CREATE, ROOT_USER).await
 }
 
-async fn put(mount: &Mount, dir: InodeId, name: &str, content: &str) -> InodeId {
+pub(crate) async fn put(mount: &Mount, dir: InodeId, name: &str, content: &str) -> InodeId {
     let file = create(mount, dir, name).await.unwrap();
     let ino = file.ino;
     file.pwrite(0, content).await.unwrap();

@@ -7,7 +7,7 @@ use dfs_os::record_file::RecordFile;
 use dfs_vfs::{CheckpointLog, MountOptions};
 use libc::{EIO, O_APPEND, O_CREAT, O_RDONLY, O_RDWR, O_WRONLY};
 
-use crate::harness::{File, LONG_DEADLINE, Mount, ROOT, connect, errno, options};
+use crate::harness::{File, LONG_DEADLINE, Mount, ROOT, connect, errno, hiding, options};
 
 /// A mount without background tasks that records its checkpoint.
 async fn checkpointed(cluster: &LocalCluster, options: MountOptions) -> (Mount, Arc<RecordFile>) {
@@ -52,40 +52,42 @@ async fn successor(
 
 #[tokio::test]
 async fn crash_fails_only_the_files_that_were_dirty() {
-    let cluster = LocalCluster::start().await;
-    let (old, records) = checkpointed(&cluster, options()).await;
-    for name in ["synced", "dirty", "log"] {
-        old.put(name, "old").await;
-    }
-    let synced = old.file("synced", O_RDWR).await;
-    let dirty = old.file("dirty", O_RDWR).await;
-    let reader = old.file("dirty", O_RDONLY).await;
-    let log = old.file("log", O_WRONLY | O_APPEND).await;
-    let created = old.file("created", O_CREAT | O_RDWR).await;
-    for file in [&synced, &dirty, &created] {
-        file.pwrite(0, "new").await.unwrap();
-    }
-    synced.fsync().await.unwrap();
-    log.append("lost").await.unwrap();
+    for (options, left_of_created) in [(options(), Some("")), (hiding(), None)] {
+        let cluster = LocalCluster::start().await;
+        let (old, records) = checkpointed(&cluster, options).await;
+        for name in ["synced", "dirty", "log"] {
+            old.put(name, "old").await;
+        }
+        let synced = old.file("synced", O_RDWR).await;
+        let dirty = old.file("dirty", O_RDWR).await;
+        let reader = old.file("dirty", O_RDONLY).await;
+        let log = old.file("log", O_WRONLY | O_APPEND).await;
+        let created = old.file("created", O_CREAT | O_RDWR).await;
+        for file in [&synced, &dirty, &created] {
+            file.pwrite(0, "new").await.unwrap();
+        }
+        synced.fsync().await.unwrap();
+        log.append("lost").await.unwrap();
 
-    let new = successor(&cluster, &records, options(), Exit::Crash).await;
-    let [synced, dirty, reader, log, created] =
-        [synced, dirty, reader, log, created].map(|file| File { fs: &new, ..file });
-    synced.pwrite(3, "er").await.unwrap();
-    synced.close().await.unwrap();
-    assert_eq!(reader.content().await.unwrap(), "old");
-    for file in [dirty, created] {
-        assert_eq!(errno(file.content().await), EIO);
-        assert_eq!(errno(file.pwrite(0, "x").await), EIO);
-        assert_eq!(errno(file.close().await), EIO);
+        let new = successor(&cluster, &records, options, Exit::Crash).await;
+        let [synced, dirty, reader, log, created] =
+            [synced, dirty, reader, log, created].map(|file| File { fs: &new, ..file });
+        synced.pwrite(3, "er").await.unwrap();
+        synced.close().await.unwrap();
+        assert_eq!(reader.content().await.unwrap(), "old");
+        for file in [dirty, created] {
+            assert_eq!(errno(file.content().await), EIO);
+            assert_eq!(errno(file.pwrite(0, "x").await), EIO);
+            assert_eq!(errno(file.close().await), EIO);
+        }
+        assert_eq!(errno(log.append("rejected").await), EIO);
+        log.append("+kept").await.unwrap();
+        assert_eq!(errno(log.close().await), EIO);
+        assert_eq!(new.cat("synced").await.unwrap(), "newer");
+        assert_eq!(new.cat("dirty").await.unwrap(), "old");
+        assert_eq!(new.cat("log").await.unwrap(), "old+kept");
+        assert_eq!(new.cat("created").await.as_deref(), left_of_created);
     }
-    assert_eq!(errno(log.append("rejected").await), EIO);
-    log.append("+kept").await.unwrap();
-    assert_eq!(errno(log.close().await), EIO);
-    assert_eq!(new.cat("synced").await.unwrap(), "newer");
-    assert_eq!(new.cat("dirty").await.unwrap(), "old");
-    assert_eq!(new.cat("log").await.unwrap(), "old+kept");
-    assert_eq!(new.cat("created").await, None);
 }
 
 #[tokio::test]
@@ -127,4 +129,20 @@ async fn upgrade_keeps_files_and_listings_but_a_crash_loses_the_position() {
     file.pwrite(3, "two").await.unwrap();
     file.close().await.unwrap();
     assert_eq!(new.cat("b").await.unwrap(), "onetwo");
+}
+
+#[tokio::test]
+async fn upgrade_is_refused_while_a_hidden_file_is_open() {
+    let cluster = LocalCluster::start().await;
+    let a = Mount::with(&cluster, hiding()).await;
+    let b = Mount::new(&cluster).await;
+    for (before, after) in [(None, "created"), (Some("created"), "rewritten")] {
+        let file = a.file("f", O_CREAT | libc::O_TRUNC | O_WRONLY).await;
+        file.pwrite(0, after).await.unwrap();
+        assert_eq!(errno(a.commit_all().await), libc::EBUSY);
+        assert_eq!(b.cat("f").await.as_deref(), before);
+        file.close().await.unwrap();
+        a.commit_all().await.unwrap();
+        assert_eq!(b.cat("f").await.unwrap(), after);
+    }
 }

@@ -9,17 +9,21 @@ use dfs_types::{Attr, FileKind, InodeId, SetAttr, SetTime, Timestamp};
 use dfs_vfs::{Caller, Error, MountOptions};
 use libc::{EEXIST, ENOTEMPTY, O_CREAT, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
 
-use crate::harness::{Mount, ROOT, ROOT_USER, errno, options};
+use crate::harness::{Mount, ROOT, ROOT_USER, errno, hiding, options};
 
 const CREATE_NEW: i32 = O_CREAT | O_EXCL | O_WRONLY;
 
 /// Mounts with write-behind, and gets the root exclusively.
 async fn write_behind(cluster: &LocalCluster) -> Mount {
+    write_behind_with(cluster, options()).await
+}
+
+async fn write_behind_with(cluster: &LocalCluster, options: MountOptions) -> Mount {
     let mount = Mount::with(
         cluster,
         MountOptions {
             write_behind: true,
-            ..options()
+            ..options
         },
     )
     .await;
@@ -39,41 +43,45 @@ fn raft_entries(cluster: &LocalCluster) -> u64 {
 
 #[tokio::test]
 async fn local_reservation_is_handed_over_to_the_leader() {
-    let cluster = LocalCluster::start().await;
-    let a = Mount::new(&cluster).await;
-    let b = Mount::new(&cluster).await;
-    let [locked, shared, occupied] = [
-        mkdir(&a, ROOT, "1").await,
-        mkdir(&a, ROOT, "2").await,
-        mkdir(&a, ROOT, "3").await,
-    ];
-    let lock = a
-        .create_as(locked, "f", 0o644, CREATE_NEW, ROOT_USER)
-        .await
-        .unwrap();
-    let log = a
-        .create_as(shared, "f", 0o644, O_CREAT | O_WRONLY, ROOT_USER)
-        .await
-        .unwrap();
-    let inside = a
-        .create_as(occupied, "f", 0o644, CREATE_NEW, ROOT_USER)
-        .await
-        .unwrap();
+    // A hidden file does not prevent the removal of its directory.
+    for (options, rmdir_errno) in [(options(), ENOTEMPTY), (hiding(), 0)] {
+        let cluster = LocalCluster::start().await;
+        let a = Mount::with(&cluster, options).await;
+        let b = Mount::new(&cluster).await;
+        let [locked, shared, occupied] = [
+            mkdir(&a, ROOT, "1").await,
+            mkdir(&a, ROOT, "2").await,
+            mkdir(&a, ROOT, "3").await,
+        ];
+        let lock = a
+            .create_as(locked, "f", 0o644, CREATE_NEW, ROOT_USER)
+            .await
+            .unwrap();
+        let log = a
+            .create_as(shared, "f", 0o644, O_CREAT | O_WRONLY, ROOT_USER)
+            .await
+            .unwrap();
+        let inside = a
+            .create_as(occupied, "f", 0o644, CREATE_NEW, ROOT_USER)
+            .await
+            .unwrap();
 
-    assert_eq!(
-        errno(b.create_as(locked, "f", 0o644, CREATE_NEW, ROOT_USER).await),
-        EEXIST
-    );
-    let joined = b
-        .create_as(shared, "f", 0o644, O_CREAT | O_WRONLY, ROOT_USER)
-        .await
-        .unwrap();
-    assert_eq!(joined.ino, log.ino);
-    assert_eq!(errno(b.rmdir(ROOT, b"3", ROOT_USER).await), ENOTEMPTY);
-    // This ends the claim on the directory, which a confirmed reservation no longer needs.
-    mkdir(&b, locked, "other").await;
-    for file in [lock, log, joined, inside] {
-        file.close().await.unwrap();
+        assert_eq!(
+            errno(b.create_as(locked, "f", 0o644, CREATE_NEW, ROOT_USER).await),
+            EEXIST
+        );
+        let joined = b
+            .create_as(shared, "f", 0o644, O_CREAT | O_WRONLY, ROOT_USER)
+            .await
+            .unwrap();
+        assert_eq!(joined.ino, log.ino);
+        assert_eq!(errno(b.rmdir(ROOT, b"3", ROOT_USER).await), rmdir_errno);
+        // This ends the claim on the directory, which a confirmed reservation no longer needs.
+        mkdir(&b, locked, "other").await;
+        assert_eq!(inside.close().await.is_err(), rmdir_errno == 0);
+        for file in [lock, log, joined] {
+            file.close().await.unwrap();
+        }
     }
 }
 
@@ -222,27 +230,29 @@ async fn file_that_is_open_elsewhere_prevents_logging() {
 
 #[tokio::test]
 async fn logged_file_can_be_written_and_rewritten() {
-    let cluster = LocalCluster::start().await;
-    let a = write_behind(&cluster).await;
-    // A shell closes one descriptor before it writes through the other.
-    let redirected = a.file("redirected", O_CREAT | O_TRUNC | O_WRONLY).await;
-    redirected.flush().await.unwrap();
-    redirected.pwrite(0, "small").await.unwrap();
-    redirected.close().await.unwrap();
-    let grown = a.file("grown", O_CREAT | O_WRONLY).await;
-    grown.flush().await.unwrap();
-    grown.pwrite(0, &"x".repeat(3 << 20)).await.unwrap();
-    grown.close().await.unwrap();
-    a.put("rewritten", "old").await;
-    let _rewriting = a.file("rewritten", O_WRONLY | O_TRUNC).await;
-    a.put("last", "by unmount").await;
-    a.shutdown().await.unwrap();
+    for (options, rewritten) in [(options(), ""), (hiding(), "old")] {
+        let cluster = LocalCluster::start().await;
+        let a = write_behind_with(&cluster, options).await;
+        // A shell closes one descriptor before it writes through the other.
+        let redirected = a.file("redirected", O_CREAT | O_TRUNC | O_WRONLY).await;
+        redirected.flush().await.unwrap();
+        redirected.pwrite(0, "small").await.unwrap();
+        redirected.close().await.unwrap();
+        let grown = a.file("grown", O_CREAT | O_WRONLY).await;
+        grown.flush().await.unwrap();
+        grown.pwrite(0, &"x".repeat(3 << 20)).await.unwrap();
+        grown.close().await.unwrap();
+        a.put("rewritten", "old").await;
+        let _rewriting = a.file("rewritten", O_WRONLY | O_TRUNC).await;
+        a.put("last", "by unmount").await;
+        a.shutdown().await.unwrap();
 
-    let b = Mount::new(&cluster).await;
-    assert_eq!(b.cat("redirected").await.unwrap(), "small");
-    assert_eq!(b.stat("grown").await.unwrap().size, 3 << 20);
-    assert_eq!(b.cat("rewritten").await.unwrap(), "old");
-    assert_eq!(b.cat("last").await.unwrap(), "by unmount");
+        let b = Mount::new(&cluster).await;
+        assert_eq!(b.cat("redirected").await.unwrap(), "small");
+        assert_eq!(b.stat("grown").await.unwrap().size, 3 << 20);
+        assert_eq!(b.cat("rewritten").await.unwrap(), rewritten);
+        assert_eq!(b.cat("last").await.unwrap(), "by unmount");
+    }
 }
 
 #[tokio::test]

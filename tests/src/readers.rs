@@ -70,14 +70,14 @@ pub fn part(content: &[u8], offset: usize, length: usize) -> &[u8] {
 }
 
 /// Checks the `bytes` that a read of `length` bytes at `offset` has returned while the file had any
-/// of `versions`. Each byte must be that of a version at its offset. pread(2) must end where a read
-/// of one version would, and the other methods anywhere between those ends.
+/// of `versions`. Each byte must be that of a version at its offset. The read must not end before
+/// the shortest version does, nor after the longest. It can end in between, as on ext4, because
+/// Linux checks the size again after every few pages.
 ///
 /// # Errors
 /// No version explains the length or one of the bytes.
 pub fn check<'a>(
     versions: impl IntoIterator<Item = &'a Vec<u8>>,
-    method: ReadMethod,
     offset: usize,
     length: usize,
     bytes: &[u8],
@@ -91,12 +91,8 @@ pub fn check<'a>(
     }
     let count = bytes.len();
     let counts: Vec<usize> = parts.iter().map(|part| part.len()).collect();
-    let is_count_possible = match method {
-        ReadMethod::Read => counts.contains(&count),
-        ReadMethod::Map | ReadMethod::Sendfile => {
-            counts.iter().any(|end| *end <= count) && counts.iter().any(|end| *end >= count)
-        }
-    };
+    let is_count_possible =
+        counts.iter().any(|end| *end <= count) && counts.iter().any(|end| *end >= count);
     ensure!(
         is_count_possible,
         "got {count} bytes instead of one of {counts:?}"

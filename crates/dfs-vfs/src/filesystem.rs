@@ -656,7 +656,7 @@ impl FileSystem {
     }
 
     /// Like [`Self::read`], for the kernel's page cache. A request that has raced with a truncation
-    /// may get the removed bytes.
+    /// may get the removed bytes. Drop the result only after the reply has been sent.
     pub async fn read_pages(
         &self,
         handle: u64,

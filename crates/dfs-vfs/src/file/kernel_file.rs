@@ -205,7 +205,9 @@ impl KernelFile {
 
     /// Makes the kernel ask for the attributes before it next uses them.
     pub(crate) fn expire_attrs(&self) {
-        if self.view().expire_attrs(now()) {
+        // Keep the lock, or a catch-up could end between the record and the notification.
+        let mut view = self.view();
+        if view.expire_attrs(now()) {
             self.mount.kernel().invalidate_attr(self.ino);
         }
     }
@@ -236,21 +238,23 @@ impl KernelFile {
     pub(crate) fn prepare_early_reply(&self, attr: &mut Attr) -> bool {
         let mut view = self.view();
         if self.is_behind_in(&view) {
-            match view.settling_size(now()) {
+            match view.settling_size() {
                 Some(size) => {
                     attr.size = size;
                     view.size_replied(size);
                 }
-                None => {
-                    view.invalidated(now());
-                    drop(view);
-                    self.mount.kernel().invalidate_attr(self.ino);
-                }
+                None => self.void_replies(&mut view),
             }
             return false;
         }
         drop(view);
         self.record_reply(attr)
+    }
+
+    /// Makes the kernel ignore the attributes in the replies to all requests so far.
+    fn void_replies(&self, view: &mut FileView) {
+        view.invalidated(now());
+        self.mount.kernel().invalidate_attr(self.ino);
     }
 
     /// Returns the attributes for the GETATTR before a read, once the kernel has caught up.
@@ -269,9 +273,8 @@ impl KernelFile {
     pub(crate) async fn attr_for_stat(self: &Arc<Self>, file: &ClusterFile) -> Attr {
         let attr = file.attr();
         if self.is_behind() && !self.catch_up_briefly().await {
-            // Make the kernel ignore the reply. stat(2) returns its attributes all the same.
-            self.view().invalidated(now());
-            self.mount.kernel().invalidate_attr(self.ino);
+            // stat(2) returns the attributes in a reply even if the kernel ignores them.
+            self.void_replies(&mut self.view());
         }
         self.view().getattr_replied(None, now());
         attr
@@ -372,9 +375,9 @@ impl KernelFile {
     // Reads
 
     /// Serves a READ of `range` for the page cache. The result is short only if the kernel will
-    /// take its end for the end of the file.
+    /// take its end for the end of the file. Drop it only after the reply has been sent.
     pub(crate) async fn read_pages(
-        &self,
+        self: &Arc<Self>,
         reader: &FileReader,
         range: Range<u64>,
     ) -> Result<Vec<Bytes>, Error> {
@@ -383,15 +386,38 @@ impl KernelFile {
             thread: calling_thread(),
             received_at: now(),
         };
-        let includes_end = self.view().read_began(&read);
-        let _finished = includes_end
-            .then(|| std::mem::DropGuard::new((), |()| self.view().read_of_end_finished(now())));
+        let is_recorded = self.view().read_began(&read);
+        let guard = is_recorded.then(|| self.after_reply(&read, FileView::read_ended));
+        let mut pieces = self.fill(reader, &read).await?;
+        pieces.extend(guard);
+        Ok(pieces)
+    }
+
+    /// Returns an empty piece of the reply to `read`, which records `event` when it is dropped.
+    fn after_reply(self: &Arc<Self>, read: &PageRead, event: fn(&mut FileView, u64)) -> Bytes {
+        let file = Arc::clone(self);
+        Bytes::from_owner(ReplyGuard {
+            file,
+            offset: read.range.start,
+            event,
+        })
+    }
+
+    async fn fill(
+        self: &Arc<Self>,
+        reader: &FileReader,
+        read: &PageRead,
+    ) -> Result<Vec<Bytes>, Error> {
         let mut end = read.range.start;
         let mut pieces = Vec::new();
         let mut next = ShortRead::Continue;
         loop {
             let added = match next {
                 ShortRead::Reply => return Ok(pieces),
+                ShortRead::Reduce => {
+                    pieces.push(self.after_reply(read, FileView::reduction_sent));
+                    return Ok(pieces);
+                }
                 ShortRead::Continue => reader.read_at(end, (read.range.end - end) as usize).await?,
                 ShortRead::Pad(limit) => match Box::pin(self.padding(reader, end..limit)).await {
                     Some(padding) => padding,
@@ -409,7 +435,7 @@ impl KernelFile {
                 return Ok(pieces);
             }
             let settled = self.settled.notified();
-            next = self.view().short_read(&read, end, now());
+            next = self.view().short_read(read, end, now());
             if let ShortRead::Wait(until) = next {
                 wait(settled, until).await;
             }
@@ -425,6 +451,26 @@ impl KernelFile {
                 None
             }
         }
+    }
+}
+
+/// See [`KernelFile::after_reply`].
+struct ReplyGuard {
+    file: Arc<KernelFile>,
+    offset: u64,
+    event: fn(&mut FileView, u64),
+}
+
+impl AsRef<[u8]> for ReplyGuard {
+    fn as_ref(&self) -> &[u8] {
+        &[]
+    }
+}
+
+impl Drop for ReplyGuard {
+    fn drop(&mut self) {
+        (self.event)(&mut self.file.view.lock(), self.offset);
+        self.file.settled.notify_waiters();
     }
 }
 

@@ -46,7 +46,9 @@ const SETTLE_TIME: Duration = Duration::from_millis(250);
 /// thread may in turn be waiting for the READ that is held back.
 const TRUNCATION_SETTLE_TIME: Duration = Duration::from_millis(50);
 /// Delay of a READ beyond the end of an oversized file. See [`FileView::short_read`].
-const READ_ORDER_DELAY: Duration = Duration::from_millis(10);
+const READ_ORDER_DELAY: Duration = Duration::from_millis(50);
+/// Interval at which a wait without a known end is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What the kernel needs next in order to catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,6 +69,8 @@ pub(crate) enum Step {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ShortRead {
     Reply,
+    /// Reply, which reduces the kernel's size, and then call [`FileView::reduction_sent`].
+    Reduce,
     /// The file has grown meanwhile. Read the rest, and ask again.
     Continue,
     /// Add the removed bytes up to this offset, and ask again.
@@ -135,9 +139,10 @@ pub(crate) struct FileView {
     size_sent_at: Option<Instant>,
     /// The readers of an oversized file that have been let through.
     readers: Vec<UnsettledThread>,
-    /// The READs of an oversized file that include its end: how many are in progress, and when one
-    /// has last ended.
-    reads_of_end: (usize, Option<Instant>),
+    /// The offsets of the unanswered READs that go beyond the end of an oversized file.
+    reads_past_end: Vec<u64>,
+    /// The offsets of the short replies that are about to reduce the kernel's size.
+    reductions: Vec<u64>,
     truncation: Truncation,
 }
 
@@ -159,7 +164,8 @@ impl FileView {
             invalidated_at: None,
             size_sent_at: None,
             readers: Vec::new(),
-            reads_of_end: (0, None),
+            reads_past_end: Vec::new(),
+            reductions: Vec::new(),
             truncation: Truncation::None,
         }
     }
@@ -181,6 +187,7 @@ impl FileView {
         }
         self.content = Some(content);
         self.size_floor = self.size_floor.min(content.size);
+        self.readers.retain(|reader| reader.until > now);
         if self.size_sent_at.is_some_and(|at| at + SETTLE_TIME <= now) {
             self.size_sent_at = None;
             self.size.set_max(content.size);
@@ -232,7 +239,7 @@ impl FileView {
     /// Records a reply with the size `size`. Returns whether the kernel may cache its attributes.
     pub(crate) fn size_replied(&mut self, size: u64) -> bool {
         self.include_size(size);
-        let may_cache = !self.is_oversized();
+        let may_cache = !self.is_oversized() && !self.is_settling();
         self.has_attrs |= may_cache;
         may_cache
     }
@@ -305,7 +312,7 @@ impl FileView {
     /// Returns whether the kernel must be told that its attributes are outdated. If so, records
     /// that it is.
     pub(crate) fn expire_attrs(&mut self, now: Instant) -> bool {
-        let is_needed = self.has_attrs || !self.is_oversized();
+        let is_needed = self.has_attrs || !(self.is_oversized() || self.is_settling());
         if is_needed {
             self.invalidated(now);
         }
@@ -334,11 +341,9 @@ impl FileView {
         if !must_extend && !must_drop {
             return Step::Done;
         }
-        self.readers.retain(|reader| reader.until > now);
-        if self.is_oversized()
-            && let Some(until) = self.readers.iter().map(|reader| reader.until).max()
-        {
-            return Step::Wait(until);
+        if self.is_settling() {
+            let last = self.readers.iter().map(|reader| reader.until).max();
+            return Step::Wait(last.unwrap_or(now + CHECK_INTERVAL));
         }
         if must_drop {
             self.invalidated(now);
@@ -381,54 +386,61 @@ impl FileView {
 
     // Reads
 
-    /// Records that a READ begins. If the result is true, call [`Self::read_of_end_finished`] when
-    /// it ends.
+    /// Records that a READ begins. If the result is true, call [`Self::read_ended`] with its offset
+    /// when it is answered.
     pub(crate) fn read_began(&mut self, read: &PageRead) -> bool {
-        let includes_end = self.is_oversized() && read.range.contains(&self.content_size());
-        self.reads_of_end.0 += usize::from(includes_end);
-        includes_end
+        let is_past_end = self.is_oversized() && read.range.end > self.content_size();
+        self.reads_past_end
+            .extend(is_past_end.then_some(read.range.start));
+        is_past_end
     }
 
-    pub(crate) fn read_of_end_finished(&mut self, now: Instant) {
-        self.reads_of_end = (self.reads_of_end.0 - 1, Some(now));
+    pub(crate) fn read_ended(&mut self, offset: u64) {
+        remove_one(&mut self.reads_past_end, offset);
+    }
+
+    /// Completes [`ShortRead::Reduce`] for the READ at `offset`.
+    pub(crate) fn reduction_sent(&mut self, offset: u64) {
+        remove_one(&mut self.reductions, offset);
     }
 
     /// Decides on `read`, whose data ends early, at the offset `end`.
     pub(crate) fn short_read(&mut self, read: &PageRead, end: u64, now: Instant) -> ShortRead {
         match self.truncation {
-            Truncation::Running => return ShortRead::Wait(now + READ_ORDER_DELAY),
+            Truncation::Running => return ShortRead::Wait(now + CHECK_INTERVAL),
             Truncation::Replied(last) if last.thread != read.thread && last.until > now => {
                 return ShortRead::Wait(last.until);
             }
             Truncation::Replied(_) | Truncation::None => {}
         }
         let size = self.content_size();
-        if self.size.max() > end {
-            if size > end {
-                return ShortRead::Continue;
-            }
-            if self.pad_limit > end {
-                if let Some(page_drop) = &mut self.page_drop {
-                    page_drop.is_disturbed = true;
-                }
-                return ShortRead::Pad(self.pad_limit.min(read.range.end));
-            }
-            // The reply to a READ beyond the end reduces the size only to the start of that READ,
-            // and makes the kernel ignore the true size in the reply to a concurrent READ. So it
-            // must come last.
-            if read.range.start > size {
-                let (running, finished_at) = self.reads_of_end;
-                let last = finished_at.map_or(read.received_at, |at| at.max(read.received_at));
-                let due = if running > 0 { now } else { last } + READ_ORDER_DELAY;
-                if due > now {
-                    return ShortRead::Wait(due);
-                }
-                self.size_sent_at = None;
-            }
-            self.let_through(read.thread, now);
-        }
         self.size_floor = self.size_floor.min(end);
-        ShortRead::Reply
+        if self.size.max() <= end {
+            return ShortRead::Reply;
+        }
+        if size > end {
+            return ShortRead::Continue;
+        }
+        if self.pad_limit > end {
+            if let Some(page_drop) = &mut self.page_drop {
+                page_drop.is_disturbed = true;
+            }
+            return ShortRead::Pad(self.pad_limit.min(read.range.end));
+        }
+        // The reply to a READ beyond the end reduces the size only to the start of that READ, and
+        // makes the kernel ignore the smaller size in the reply to a concurrent READ. So the READs
+        // are answered in the order of their offsets.
+        if read.range.start > size {
+            let due = read.received_at + READ_ORDER_DELAY;
+            let mut others = self.reads_past_end.iter().chain(&self.reductions);
+            if due > now || others.any(|offset| *offset < read.range.start) {
+                return ShortRead::Wait(due.max(now + CHECK_INTERVAL));
+            }
+            self.size_sent_at = None;
+        }
+        self.let_through(read.thread, now);
+        self.reductions.push(read.range.start);
+        ShortRead::Reduce
     }
 
     // Queries
@@ -470,11 +482,15 @@ impl FileView {
 
     /// If an invalidation now would make the kernel ignore the size that it is being told, returns
     /// a size that a reply can carry without one.
-    pub(crate) fn settling_size(&self, now: Instant) -> Option<u64> {
-        let is_settling = self.is_oversized()
-            && self.pad_limit < self.size.max()
-            && self.readers.iter().any(|reader| reader.until > now);
-        is_settling.then(|| self.pad_limit.max(self.size.min()))
+    pub(crate) fn settling_size(&self) -> Option<u64> {
+        let is_smaller = self.pad_limit < self.size.max();
+        (is_smaller && self.is_settling()).then(|| self.pad_limit.max(self.size.min()))
+    }
+
+    /// Whether a read depends on the kernel accepting a smaller size. That can still be so after
+    /// the file has grown again.
+    fn is_settling(&self) -> bool {
+        !self.reductions.is_empty() || !self.readers.is_empty()
     }
 
     fn content_size(&self) -> u64 {
@@ -500,11 +516,15 @@ impl FileView {
     }
 
     fn let_through(&mut self, thread: CallingThread, now: Instant) {
-        self.readers
-            .retain(|reader| reader.thread != thread && reader.until > now);
+        self.readers.retain(|reader| reader.thread != thread);
         let until = now + SETTLE_TIME;
         self.readers.push(UnsettledThread { thread, until });
     }
+}
+
+fn remove_one(offsets: &mut Vec<u64>, offset: u64) {
+    let index = offsets.iter().position(|other| *other == offset);
+    offsets.swap_remove(index.expect("was recorded"));
 }
 
 #[cfg(test)]

@@ -224,7 +224,7 @@ fn stamps(dir: &Path) -> Result<Vec<Stamp>> {
     Ok(stamps)
 }
 
-#[test]
+#[test(exclusive)]
 fn commit_and_close_of_an_idle_file_change_no_attribute() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
     let here = cluster.mount()?;

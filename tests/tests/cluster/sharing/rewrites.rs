@@ -147,7 +147,7 @@ impl History {
             let bytes = readers::read(file, ReadMethod::Read, offset as u64, READ_BYTES)?;
             let last = self.started.load(Ordering::SeqCst);
             let versions = &self.versions[first..=last];
-            readers::check(versions, ReadMethod::Read, offset, READ_BYTES, &bytes)
+            readers::check(versions, offset, READ_BYTES, &bytes)
                 .with_context(|| format!("read at {offset} in versions {first} to {last}"))?;
             if bytes.is_empty() {
                 return Ok(());

@@ -135,7 +135,7 @@ fn read_of_unknown_age_is_padded_and_its_page_dropped_again() {
     file.view.pages_dropped();
     assert!(file.view.is_behind());
     assert_eq!(file.catch_up(), [Step::DropPages]);
-    assert_eq!(file.short_read(&read), ShortRead::Reply);
+    assert_eq!(file.short_read(&read), ShortRead::Reduce);
 }
 
 #[test]
@@ -144,14 +144,27 @@ fn nothing_is_invalidated_while_a_reader_learns_the_smaller_size() {
     file.remote_commit(0);
     assert!(!file.getattr(READER));
     assert!(!file.remote_commit(100));
-    assert_eq!(file.view.settling_size(file.now), Some(0));
+    assert_eq!(file.view.settling_size(), Some(0));
     assert_eq!(file.catch_up(), [Step::Wait(file.now + SETTLE_TIME)]);
-    assert_eq!(file.short_read(&file.request(0..4096)), ShortRead::Reply);
+    assert_eq!(file.short_read(&file.request(0..4096)), ShortRead::Reduce);
 
     assert!(!file.view.heard_from(OTHER));
     assert!(file.view.heard_from(READER));
+    assert_matches!(file.step(), Step::Wait(_));
+    file.view.reduction_sent(0);
     let extend = Step::Extend { from: 0, to: 100 };
     assert_eq!(file.catch_up(), [Step::DropPages, extend, Step::DropPages]);
+}
+
+#[test]
+fn reader_is_awaited_even_if_the_file_has_regained_its_size() {
+    let mut file = File::open(6000);
+    file.remote_commit(100);
+    file.getattr(READER);
+    file.remote_commit(6000);
+    assert!(!file.view.is_oversized());
+    assert!(!file.view.expire_attrs(file.now));
+    assert_matches!(file.step(), Step::Wait(_));
 }
 
 #[test]
@@ -178,20 +191,22 @@ fn attributes_are_cached_again_once_a_new_getattr_has_carried_the_size() {
 }
 
 #[test]
-fn read_beyond_the_end_is_answered_after_the_read_of_the_end() {
+fn reads_beyond_the_end_are_answered_in_the_order_of_their_offsets() {
     let mut file = File::open(90_000);
     file.remote_commit(100);
     file.getattr(READER);
-    let beyond = file.request(8192..16384);
-    assert!(!file.view.read_began(&beyond));
-    assert_matches!(file.short_read(&beyond), ShortRead::Wait(_));
-    assert!(file.view.read_began(&file.request(0..8192)));
-    file.pass(SETTLE_TIME);
-    assert_matches!(file.short_read(&beyond), ShortRead::Wait(_));
-    file.view.read_of_end_finished(file.now);
-    assert_matches!(file.short_read(&beyond), ShortRead::Wait(_));
+    let high = file.request(16384..20480);
+    assert!(file.view.read_began(&high));
+    assert_matches!(file.short_read(&high), ShortRead::Wait(_));
+    let low = file.request(8192..16384);
+    assert!(file.view.read_began(&low));
     file.pass(READ_ORDER_DELAY);
-    assert_eq!(file.short_read(&beyond), ShortRead::Reply);
+    assert_matches!(file.short_read(&high), ShortRead::Wait(_));
+    assert_eq!(file.short_read(&low), ShortRead::Reduce);
+    file.view.read_ended(8192);
+    assert_matches!(file.short_read(&high), ShortRead::Wait(_));
+    file.view.reduction_sent(8192);
+    assert_eq!(file.short_read(&high), ShortRead::Reduce);
 }
 
 #[test]

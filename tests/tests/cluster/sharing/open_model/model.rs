@@ -146,13 +146,13 @@ impl FileModel {
     ) -> Result<()> {
         if method != ReadMethod::Read {
             let views = &self.hosts[host].cached_views;
-            return readers::check(views, method, offset, length, bytes);
+            return readers::check(views, offset, length, bytes);
         }
         let possible = self.states_where(host, |view| readers::part(view, offset, length) == bytes);
         if possible.is_empty() {
             // Only a commit during the call explains bytes of several versions.
             let views = self.views(host);
-            readers::check(&views, method, offset, length, bytes)?;
+            readers::check(&views, offset, length, bytes)?;
             ensure!(self.may_others_commit(host), "the read mixes versions");
         } else {
             self.states = possible;

@@ -337,7 +337,12 @@ impl MountUser<'_> {
             0 => self.rng.range(100_000, 250_000),
             _ => self.rng.range(100, 30_000),
         } as usize;
-        let pause = Duration::from_millis(self.rng.below(200));
+        // The log gets the creation at `open`, and may have sent it by the end of a pause. The
+        // close then waits for a commit, and leaves no closed file in the log.
+        let pause = match self.host.rules.limit {
+            Some(_) => Duration::from_millis(self.rng.below(200)),
+            None => Duration::ZERO,
+        };
         let name = file_name(id);
         // As the kernel does. A file is logged only if the mount has cached that its name is free.
         let lookup = succeeds_unless(libc::ENOENT, self.mount.fs.lookup(dir, &name, CALLER));

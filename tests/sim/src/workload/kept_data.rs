@@ -67,7 +67,11 @@ pub(super) async fn write(observer: Client, client: String, seed: u64, shared: A
     let first_session = repeat(session).await;
     while !shared.stopped() && !writer.has_lost_data() {
         if let Err(error) = writer.extend().await {
-            trace(&format!("kept file {ino} is not closed: {error}"));
+            // The message can name a disk, whose path differs between runs.
+            trace(&format!(
+                "kept file {ino} is not closed: errno {}",
+                error.errno()
+            ));
             shared.record_failure("extend a file", &error);
             sleep(RETRY_DELAY).await;
         }
@@ -79,7 +83,6 @@ pub(super) async fn write(observer: Client, client: String, seed: u64, shared: A
     let last_session = repeat(|| snapshot_stream::session_id(&writer.mount.client)).await;
     let has_lost_data = writer.has_lost_data();
     let unmounted = writer.mount.unmount().await;
-    trace(&format!("kept file {ino} is unmounted: {unmounted:?}"));
     // The cluster deletes the uncommitted chunks of a session that has expired.
     if has_lost_data && last_session == first_session {
         shared.record_violation(format!(

@@ -158,7 +158,11 @@ impl LockClient {
         self.mount.write_at(handle, 0, &value.to_le_bytes()).await?;
         // After a failed unlock, fsync still decides whether the increment counts.
         if let Err(error) = self.mount.fs.unlock(handle, WHOLE_FILE).await {
-            trace(&format!("{} cannot unlock: {error}", self.name));
+            trace(&format!(
+                "{} cannot unlock: errno {}",
+                self.name,
+                error.errno()
+            ));
         }
         self.mount.fs.fsync(handle).await
     }

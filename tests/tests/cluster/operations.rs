@@ -143,7 +143,7 @@ fn handles() -> Result<()> {
         &fsync::sync_commits_and_writes_continue,
         &fsync::o_sync_commits_each_write,
         &fsync::any_descriptor_can_be_synced,
-        &syncfs::syncfs_does_not_publish_private_files,
+        &syncfs::syncfs_does_not_publish_hidden_files,
         &release::last_close_releases_flock,
     ])
 }

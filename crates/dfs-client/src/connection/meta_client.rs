@@ -406,7 +406,8 @@ impl MetaClient {
         let error = RpcError::from(status.clone());
         // All replicas of an uploaded chunk are gone, which may be permanent. Give up after the
         // deadline even if the mutation is otherwise retried forever, because a sequence number
-        // without a result would eventually block all other mutations of the session.
+        // without a result would eventually block all other mutations of the session. A caller that
+        // keeps its data then stores the chunk again, which waits for the nodes to return.
         if matches!(
             call.route,
             Route::Mutation(_) | Route::Removal(_) | Route::Batch
@@ -418,7 +419,11 @@ impl MetaClient {
                 .elapsed()
                 >= self.options.deadline
         {
-            return Err(RpcError::new(ErrorCode::Io, error.message).into());
+            let code = match call.retry {
+                Retry::Forever => ErrorCode::ChunkMissing,
+                Retry::Until(_) | Retry::UntilDeadline => ErrorCode::Io,
+            };
+            return Err(RpcError::new(code, error.message).into());
         }
         if error.code.is_retryable() {
             self.record_retry(error);

@@ -665,7 +665,7 @@ fn restore_disks(cluster: &Cluster) -> Result<()> {
 #[test]
 fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
     let mut cluster = tolerant_cluster().metas(3).start()?;
-    let mount = cluster.mount_with("timeout=5s")?;
+    let mount = cluster.mount_with("timeout=5s,visibility=commit")?;
     let writer = write_then_lose_replicas(&cluster, &mount)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
@@ -688,7 +688,7 @@ fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
 #[test]
 fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
     let mut cluster = tolerant_cluster().start()?;
-    let mount = cluster.mount_with("timeout=5s")?;
+    let mount = cluster.mount_with("timeout=5s,visibility=commit")?;
     let writer = write_then_lose_replicas(&cluster, &mount)?;
     let leader = cluster.leader()?;
     cluster.kill(&leader)?;
@@ -711,7 +711,7 @@ fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
 #[test]
 fn close_succeeds_when_disks_return_before_deadline() -> Result<()> {
     let mut cluster = tolerant_cluster().start()?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("commit_interval=none")?;
     let mut writer = write_then_lose_replicas(&cluster, &mount)?;
     drop(writer.stdin.take());
     restore_disks(&cluster)?;

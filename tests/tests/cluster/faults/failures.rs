@@ -229,10 +229,9 @@ fn write_times_out_and_df_responds_without_storage() -> Result<()> {
         "timeout 30 df \"$1\" && timeout 30 ls \"$1\"",
         &[mount.path()],
     )?;
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
+    ensure!(fs::metadata(mount.join("f"))?.len() == CHUNK as u64 + 1);
     cluster.start_all()?;
+    ensure!(fs::read(mount.join("f"))? == files::noise(1, CHUNK + 1));
     files::write(&mount.join("f"), b"works again")?;
     ensure!(fs::read(mount.join("f"))? == b"works again");
     ensure!(fs::read(mount.join("before"))? == b"x");
@@ -254,9 +253,7 @@ fn write_times_out_without_quorum() -> Result<()> {
         "{:?}",
         started_at.elapsed()
     );
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
+    ensure!(fs::read(mount.join("f"))? == b"y", "the data is kept");
     ensure!(
         fs::read(mount.join("before"))? == b"x",
         "one replica is enough to read"
@@ -274,7 +271,7 @@ fn close_fails_when_replicas_are_unreachable() -> Result<()> {
         .meta_flag("--dead-timeout", "8s")
         .faults()
         .start()?;
-    let mount = cluster.mount_with("timeout=5s")?;
+    let mount = cluster.mount_with("timeout=5s,commit_interval=none")?;
     let bytes = files::noise(1, 3 * CHUNK);
     let mut writer = files::start_writer(&mount.join("f"))?;
     let mut input = writer.stdin.take().context("a pipe")?;
@@ -300,12 +297,12 @@ fn close_fails_when_replicas_are_unreachable() -> Result<()> {
         !output_text.status.success() && text.contains("Input/output error"),
         "{output_text:?}"
     );
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
     cluster.start_all()?;
-    files::write(&mount.join("f"), &bytes)?;
-    cluster.finish([mount])
+    let other = cluster.mount()?;
+    wait::until("the kept data is committed", || {
+        fs::read(other.join("f")).is_ok_and(|content| content == bytes)
+    })?;
+    cluster.finish([mount, other])
 }
 
 fn is_dead(node: &Value) -> bool {
@@ -358,8 +355,9 @@ fn failed_create_leaves_no_entry() -> Result<()> {
         files::write(&mount.join("kept"), b"x").is_ok()
     })?;
     wait::until("the failed creates have left no entries", || {
-        files::names(mount.path()).is_ok_and(|names| names == ["kept"])
+        files::names(mount.path()).is_ok_and(|names| names == ["f", "kept"])
     })?;
+    ensure!(fs::read(mount.join("f"))? == b"half");
     cluster.finish([mount])
 }
 

@@ -37,13 +37,15 @@ fn full_storage_is_enospc_and_keeps_the_old_content() -> Result<()> {
     let accepted = fs::read(mount.join("too-large"))?;
     ensure!(accepted.len() > CHUNK && too_large.starts_with(&accepted));
     fs::remove_file(mount.join("too-large"))?;
-    // The old content stays intact if its replacement does not fit.
+    // The old content stays intact if its hidden replacement does not fit.
+    let hiding = cluster.mount_with("timeout=5s,visibility=commit")?;
     let errno = files::errno(files::write(
-        &mount.join("kept"),
+        &hiding.join("kept"),
         &files::noise(3, 20 * CHUNK),
     ));
     ensure!(errno == libc::ENOSPC, "errno {errno}");
     ensure!(fs::read(mount.join("kept"))? == original_content);
+    ensure!(fs::read(hiding.join("kept"))? == original_content);
     mount.remount()?;
     ensure!(files::names(mount.path())? == ["kept"]);
     ensure!(fs::read(mount.join("kept"))? == original_content);
@@ -66,7 +68,7 @@ fn full_storage_is_enospc_and_keeps_the_old_content() -> Result<()> {
             .dfsctl(&["status"])
             .is_ok_and(|status| matches!(status.code, 0 | 9))
     })?;
-    cluster.finish([mount])
+    cluster.finish([mount, hiding])
 }
 
 /// Starts a cluster that keeps three replicas, and has one small storage node.
@@ -110,12 +112,10 @@ fn too_small_cluster_fails_close_before_the_deadline() -> Result<()> {
     ensure!(start.elapsed() < Duration::from_secs(30));
     cluster.dfsctl_ok(&ONE_REPLICA)?;
     files::write(&mount.join("late"), b"data")?;
-    wait::until("the data of the failed file is in the trash", || {
-        cluster
-            .dfsctl_ok(&["trash", "list"])
-            .is_ok_and(|list| list.contains("early.uncommitted"))
-    })?;
-    cluster.finish([mount])
+    File::open(mount.path())?.sync_all()?;
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("early"))? == b"data");
+    cluster.finish([mount, other])
 }
 
 /// Writes files of `size` bytes into the new directory `name` until a write fails. Returns their
@@ -170,7 +170,7 @@ fn full_cluster_fails_writes_and_keeps_every_closed_file() -> Result<()> {
 }
 
 #[test]
-fn accepted_data_whose_space_is_taken_waits_for_room_in_the_trash() -> Result<()> {
+fn accepted_data_whose_space_is_taken_waits_for_room() -> Result<()> {
     const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
     let mut cluster = Cluster::builder()
         .faults()
@@ -181,7 +181,7 @@ fn accepted_data_whose_space_is_taken_waits_for_room_in_the_trash() -> Result<()
         cluster.small_disk(name, 64 << 20)?;
     }
     cluster.start_all()?;
-    let mount = cluster.mount_with("timeout=5s")?;
+    let mount = cluster.mount_with("timeout=5s,commit_interval=none")?;
     let data = files::noise(1, CHUNK / 2);
     let mut file = File::create(mount.join("late"))?;
     file.write_all(&data)?;
@@ -196,12 +196,10 @@ fn accepted_data_whose_space_is_taken_waits_for_room_in_the_trash() -> Result<()
     cluster.dfsctl_ok(&["wait", "healthy", "--timeout", "2m"])?;
     File::open(mount.path())?.sync_all()?;
 
-    let entries: serde_json::Value =
-        serde_json::from_str(&cluster.dfsctl_ok(&["trash", "list", "--json"])?)?;
-    let path = entries[0]["path"].as_str().context("an empty trash")?;
-    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/saved"])?;
-    ensure!(fs::read(mount.join("saved"))? == data);
-    cluster.finish([mount])
+    let other = cluster.mount()?;
+    ensure!(fs::read(other.join("late"))? == data);
+    ensure!(cluster.dfsctl_ok(&["trash", "list", "--json"])?.trim() == "[]");
+    cluster.finish([mount, other])
 }
 
 #[test]
@@ -242,34 +240,13 @@ if os.fork() == 0:
     os._exit(0)
 assert os.wait()[1] == 0
 patient = store('patient')
-shutil.rmtree('filler')
-patient.flush()";
+shutil.rmtree('filler')";
     let root = mount.path().display().to_string();
     files::run("python3", &["-c", script, &root])?;
-    ensure!(fs::read(reader.join("patient"))? == vec![b'x'; 2 * CHUNK]);
-    // Waits until the data of the other two files is in the trash.
-    File::open(mount.path())?.sync_all()?;
-
-    let entries: serde_json::Value =
-        serde_json::from_str(&cluster.dfsctl_ok(&["trash", "list", "--json"])?)?;
-    for name in ["unsynced", "synced"] {
-        let paths = entries.as_array().into_iter().flatten();
-        let saved = paths
-            .filter_map(|entry| entry["path"].as_str())
-            .find(|path| path.starts_with(&format!("/{name}.uncommitted-")))
-            .with_context(|| format!("{name} is not in {entries}"))?;
-        cluster.dfsctl_ok(&["trash", "restore", saved, "--to", &format!("/{name}.saved")])?;
-        // A periodic commit may have found room for the first pages, which are then in the file
-        // itself.
-        let saved = fs::read(reader.join(format!("{name}.saved")))?;
-        let committed = fs::read(reader.join(name))?;
-        let lost = (0..SIZE).filter(|at| {
-            ![&saved, &committed]
-                .iter()
-                .any(|copy| copy.get(*at) == Some(&b'x'))
-        });
-        let lost = lost.count();
-        ensure!(lost == 0, "{lost} bytes of {name} are lost");
+    for (name, size) in [("unsynced", SIZE), ("synced", SIZE), ("patient", 2 * CHUNK)] {
+        wait::until("the kept pages are committed", || {
+            fs::read(reader.join(name)).is_ok_and(|content| content == vec![b'x'; size])
+        })?;
     }
     cluster.finish([mount, reader])
 }

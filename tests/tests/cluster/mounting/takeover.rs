@@ -199,7 +199,7 @@ fn mount_survives_sigkill_of_its_process() -> Result<()> {
 #[test]
 fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
     let mut cluster = cluster()?;
-    let mount = DaemonMount::start(&cluster, "m", "")?;
+    let mount = DaemonMount::start(&cluster, "m", "commit_interval=none")?;
     let other = cluster.mount()?;
     let old = noise(1, 6_000_000);
     for name in ["replaced", "removed", "kept"] {
@@ -270,7 +270,8 @@ fn open_files_survive_crash_except_uncommitted_data() -> Result<()> {
             .into_iter()
             .map(|name| name.to_string_lossy().into_owned())
             .collect();
-        ensure!(names == ["kept", "log", "replaced"], "{names:?}");
+        ensure!(names == ["kept", "log", "lost", "replaced"], "{names:?}");
+        ensure!(fs::read(dir.join("lost"))?.is_empty());
     }
     // A handle that has lost data keeps failing after the next crash.
     let second = mount.until_served_by_another(old_pid)?;
@@ -539,11 +540,10 @@ fn lossy_upgrade_is_rejected() -> Result<()> {
     let mut temporary = OpenOptions::new()
         .read(true)
         .write(true)
-        .create_new(true)
+        .custom_flags(libc::O_TMPFILE)
         .mode(0o600)
-        .open(&path)?;
+        .open(mount.path())?;
     temporary.write_all(b"only here")?;
-    fs::remove_file(&path)?;
     let server = mount.server()?;
     let rejected = upgrade(mount.path())?;
     ensure!(
@@ -676,7 +676,7 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
         "upgrade failed",
         "the FUSE server failed",
         "restart failed",
-        "negotiates different FUSE features",
+        "does not support the FUSE features",
         CRASH_LOG_LINES[0],
     ];
     let cluster = expected_logs
@@ -710,7 +710,7 @@ fn failed_upgrade_keeps_old_binary() -> Result<()> {
         (&wrapped("--unheard-of"), "unheard-of"),
         (
             &wrapped("-o local_locks"),
-            "negotiates different FUSE features",
+            "does not support the FUSE features",
         ),
         ("no program", "cannot start"),
     ] {
@@ -1043,7 +1043,12 @@ fn crash_between_checkpoint_and_open() -> Result<()> {
 #[test]
 fn crash_between_commit_and_checkpoint() -> Result<()> {
     let cluster = cluster_expecting_crashes()?;
-    let mount = DaemonMount::start_with_crash_point(&cluster, "m", "", "commit-acknowledged")?;
+    let mount = DaemonMount::start_with_crash_point(
+        &cluster,
+        "m",
+        "visibility=commit",
+        "commit-acknowledged",
+    )?;
     let old_pid = mount.server()?;
     let content = noise(1, 5_000_000);
     let mut file = File::create(mount.join("f"))?;

@@ -91,7 +91,7 @@ pub(super) fn listing_shows_uncommitted_size_locally(case: &mut Case) -> Result<
         sizes(&dir)?
     );
     ensure!(
-        sizes(&other.join("d"))? == [("old".into(), 5)],
+        sizes(&other.join("d"))? == [("new".into(), 0), ("old".into(), 5)],
         "{:?}",
         sizes(&other.join("d"))?
     );

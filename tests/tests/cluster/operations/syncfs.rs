@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use dfs_tests::Case;
 use rustix::fs::{OFlags, syncfs};
 
-use super::{open, start_mount, write_all};
+use super::{open, write_all};
 
-pub(super) fn syncfs_does_not_publish_private_files(case: &mut Case) -> Result<()> {
-    let mount = start_mount(case)?;
+pub(super) fn syncfs_does_not_publish_hidden_files(case: &mut Case) -> Result<()> {
+    let mount = case.mount_with("visibility=commit")?;
     let other = case.mount()?;
     let writer = open(&mount.join("f"), OFlags::CREATE | OFlags::WRONLY)?;
     write_all(&writer, b"half", 0)?;

@@ -234,7 +234,9 @@ impl Drop for FuseDeviceAccess {
 fn a_mount_by_an_ordinary_user_is_private_and_checks_modes() -> Result<()> {
     require::mount_takeover()?;
     require::root()?;
-    let cluster = Cluster::builder().start()?;
+    let mut cluster = Cluster::builder().start()?;
+    let of_root = cluster.mount()?;
+    std::os::unix::fs::chown(of_root.path(), Some(1), Some(1))?;
     let _device = FuseDeviceAccess::new()?;
     open_to_all(&cluster)?;
     let mount_point = cluster.dir().join("of-a-user");
@@ -326,7 +328,7 @@ fn a_mount_by_an_ordinary_user_is_private_and_checks_modes() -> Result<()> {
         &[&path_variable, "fusermount3", "-u", text(&mount_point)],
     )?;
     ensure!(unmounted.code == 0, "{unmounted:?}");
-    cluster.finish([])
+    cluster.finish([of_root])
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn handles() -> Result<()> {
         &create::invalid_creations_fail,
         &create::an_existing_file_is_opened_and_keeps_its_mode,
         &open::access_mode_is_enforced,
-        &open::o_trunc_is_visible_locally_at_once_and_remotely_at_close,
+        &open::o_trunc_is_visible_on_every_mount_at_once,
         &open::local_tar_sees_uncommitted_appends,
         &open::writer_reads_own_data_through_second_open,
         &open::programs_run_from_the_mount_and_are_busy_meanwhile,

@@ -160,16 +160,12 @@ impl KernelFile {
 
     /// Records a change of the content, which the kernel applies to its size too.
     pub(crate) fn record_write(&self) {
-        let mut view = self.view();
-        view.written();
-        if view.heard_from(calling_thread()) {
-            self.settled.notify_waiters();
-        }
+        self.view().written();
     }
 
     /// Records that the kernel has cached an append as ending at `end`, where it does not end.
     pub(crate) fn record_misplaced_append(&self, end: u64) {
-        self.view().append_misplaced(end);
+        self.view().append_misplaced(end, calling_thread(), now());
     }
 
     /// Runs `truncate`, which serves the kernel's request to set the size to `size` bytes.
@@ -293,6 +289,7 @@ impl KernelFile {
     /// Returns when read(2), mappings and all other ways of reading through the kernel see the
     /// content that this mount knows. Called after the refresh for a lock or fsync(2).
     pub(crate) async fn update(&self, file: &ClusterFile) {
+        self.record_new_call();
         self.expire_outdated_attrs(file);
         if self.is_behind() {
             Box::pin(self.catch_up()).await;
@@ -301,6 +298,7 @@ impl KernelFile {
 
     /// Like [`Self::update`], for open(2), whose reply makes the kernel drop stale pages.
     pub(crate) async fn update_for_open(self: &Arc<Self>, file: &ClusterFile) {
+        self.record_new_call();
         self.expire_outdated_attrs(file);
         let is_due = {
             let view = self.view();

@@ -486,6 +486,7 @@ impl OpenInode {
         handle: Option<u64>,
         event: FileEvent,
     ) -> Result<ContentChange<'_>, Error> {
+        self.kernel_file.record_new_call();
         let file = self.file().await?;
         // A truncation that is refused must not hide the file.
         self.mount().client().locks().check_caller(self.ino)?;

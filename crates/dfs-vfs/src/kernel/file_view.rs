@@ -270,9 +270,15 @@ impl FileView {
 
     /// Records that the kernel has placed an append at its own size, so that it ends at `end`,
     /// although the file had another size.
-    pub(crate) fn append_misplaced(&mut self, end: u64) {
+    pub(crate) fn append_misplaced(&mut self, end: u64, thread: CallingThread, now: Instant) {
+        let was_behind = self.is_behind();
         self.mark_pages_stale();
-        self.include_size(end);
+        self.size.include(end);
+        // The thread may go on with sendfile(2) or a mapping, which would get removed bytes during
+        // a catch-up. Further appends must not postpone the catch-up again.
+        if self.is_oversized() && !was_behind {
+            self.let_through(thread, now);
+        }
     }
 
     /// Records that a truncation through this mount begins.

@@ -73,13 +73,12 @@ pub(super) fn committed_file_can_be_linked_while_written(case: &mut Case) -> Res
     let f = mount.join("f");
     let g = mount.join("g");
     write_file(&f, b"old")?;
-    let reading = start_gated_script("cat \"$@\"", &[&f, &g, &other.join("g")])?;
     let writer = open(&f, OFlags::RDWR)?;
     write_all(&writer, b"new", 0)?;
     link(&f, &g)?;
-    // This mount shows the write through either name. The other one has the committed content.
-    let read = reading.wait_with_output()?;
-    ensure!(read.stdout == b"newnewold", "{read:?}");
+    for path in [&f, &g, &other.join("g")] {
+        ensure!(fs::read(path)? == b"new", "{}", path.display());
+    }
     drop(writer);
     ensure!(fs::read(other.join("g"))? == b"new" && fs::read(other.join("f"))? == b"new");
     case.finish([mount, other])

@@ -64,22 +64,18 @@ pub(super) fn access_mode_is_enforced(case: &mut Case) -> Result<()> {
     case.finish([mount])
 }
 
-pub(super) fn o_trunc_is_visible_locally_at_once_and_remotely_at_close(
-    case: &mut Case,
-) -> Result<()> {
+pub(super) fn o_trunc_is_visible_on_every_mount_at_once(case: &mut Case) -> Result<()> {
     let mount = start_mount(case)?;
     let other = case.mount()?;
     let path = mount.join("f");
     write_file(&path, b"old content")?;
     let reader = open(&other.join("f"), OFlags::RDONLY)?;
     let writer = open(&path, OFlags::WRONLY | OFlags::TRUNC)?;
-    ensure!(fs::metadata(&path)?.len() == 0 && fs::read(other.join("f"))? == b"old content");
+    ensure!(fs::metadata(&path)?.len() == 0 && fs::read(other.join("f"))?.is_empty());
     write_all(&writer, b"new", 0)?;
     drop(writer);
     ensure!(fs::read(other.join("f"))? == b"new");
-    wait::within("the earlier reader follows", wait::SEEN_WITHIN, || {
-        read_content(&reader).is_ok_and(|content| content == b"new")
-    })?;
+    ensure!(read_content(&reader)? == b"new");
     // Truncated by open and closed without a write.
     drop(open(&path, OFlags::WRONLY | OFlags::TRUNC)?);
     ensure!(fs::read(&path)?.is_empty() && fs::read(other.join("f"))?.is_empty());

@@ -128,7 +128,8 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
     // Neither of these sees the error of close(2).
     ensure!(files::errno(fs::write(mount.join("v/new"), b"x")) == libc::EDQUOT);
     ensure!(files::errno(fs::copy(mount.join("source"), mount.join("v/copy"))) == libc::EDQUOT);
-    ensure!(files::errno(fs::write(mount.join("v/log"), b"too large")) == libc::EDQUOT);
+    let hiding = cluster.mount_with("visibility=commit")?;
+    ensure!(files::errno(fs::write(hiding.join("v/log"), b"too large")) == libc::EDQUOT);
     for name in ["v/new", "v/copy"] {
         ensure!(fs::read(mount.join(name))?.is_empty());
     }
@@ -136,7 +137,7 @@ fn write_fails_when_the_quota_is_full() -> Result<()> {
 
     limit_bytes(&cluster, 9)?;
     files::write(&mount.join("v/new"), b"x")?;
-    cluster.finish([mount])
+    cluster.finish([mount, hiding])
 }
 
 /// Restores the only entry of the trash to `/saved`, once `mount` has put it there, and returns its
@@ -158,16 +159,15 @@ fn saved_fragment(cluster: &Cluster, mount: &Mount) -> Result<Vec<u8>> {
 fn fragment_goes_to_the_trash_instead_of_replacing_a_file() -> Result<()> {
     let mut cluster = start()?;
     limit_bytes(&cluster, 8)?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("visibility=commit")?;
     let path = mount.join("v/f");
     files::write(&path, b"good")?;
     let mut file = File::create(&path)?;
     file.write_all(b"one\n")?;
     ensure!(files::errno(file.write_all(b"too large\n")) == libc::EDQUOT);
-    file.write_all(b"two\n")?;
-    ensure!(fs::read(&path)? == b"one\ntwo\n");
+    ensure!(files::errno(file.write_all(b"two\n")) == libc::EDQUOT);
     ensure!(files::errno(files::close(file)) == libc::EDQUOT);
-    ensure!(saved_fragment(&cluster, &mount)? == b"one\ntwo\n");
+    ensure!(saved_fragment(&cluster, &mount)? == b"one\n");
     ensure!(fs::read(&path)? == b"good");
     cluster.finish([mount])
 }
@@ -236,7 +236,7 @@ fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     cluster.dfsctl_ok(&["mkdir", "/v"])?;
     limit_bytes(&cluster, 2 * CHUNK)?;
-    let mut mount = cluster.mount()?;
+    let mut mount = cluster.mount_with("commit_interval=none")?;
     let other = cluster.mount()?;
     let data = files::noise(1, CHUNK + 7);
     // No other writer can take the space of an accepted write, but an administrator can. The shell
@@ -263,8 +263,9 @@ fn data_that_close_cannot_commit_is_in_the_trash() -> Result<()> {
     let path = entries[0]["path"].as_str().unwrap_or_default();
     ensure!(path.starts_with("/v/late.uncommitted-"), "{entries}");
     limit_bytes(&cluster, 2 * CHUNK)?;
-    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/late"])?;
-    ensure!(fs::read(other.join("v/late"))? == data);
+    ensure!(fs::read(other.join("v/late"))?.is_empty());
+    cluster.dfsctl_ok(&["trash", "restore", path, "--to", "/v/saved"])?;
+    ensure!(fs::read(other.join("v/saved"))? == data);
     cluster.finish([other])
 }
 
@@ -302,7 +303,7 @@ fn open_file_costs_only_what_it_holds() -> Result<()> {
         .start()?;
     cluster.dfsctl_ok(&["mkdir", "/v"])?;
     limit_bytes(&cluster, 2 * CHUNK)?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     let scratch = File::create(mount.join("v/scratch"))?;
     // Twice the capacity of the cluster in all.

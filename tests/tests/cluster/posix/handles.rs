@@ -431,30 +431,26 @@ fn appends_continue_after_failed_append() -> Result<()> {
 
 #[test]
 fn write_error_is_sticky() -> Result<()> {
-    let mut cluster = Cluster::builder().faults().expect_log("no space").start()?;
-    let mount = cluster.mount_with("timeout=8s")?;
-    let mut file = File::create(mount.join("f"))?;
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount_with("visibility=commit")?;
+    let other = cluster.mount()?;
+    fs::create_dir(mount.join("d"))?;
+    let mut file = File::create(mount.join("d/f"))?;
     file.write_all(&files::noise(1, 100_000))?;
-    for i in 1..=3 {
-        cluster.kill(&format!("storage-{i}"))?;
-    }
+    fs::remove_dir(other.join("d"))?;
     let first = files::errno(file.sync_all());
-    ensure!(first == libc::EIO || first == libc::ENOSPC, "errno {first}");
-    cluster.start_all()?;
-    // The servers are back, but the process has already seen an error for this data. It must not
-    // see a success now.
+    fs::create_dir(other.join("d"))?;
+    // The process has already seen an error for this data. It must not see a success now.
     ensure!(files::errno(file.write(b"more")) == first);
     ensure!(files::errno(file.sync_all()) == first);
     // SAFETY: the descriptor is open, and its number is not reused in between.
     let closed = unsafe { libc::close(libc::dup(file.as_raw_fd())) };
     ensure!(closed == -1, "the close of a failed handle fails");
     ensure!(files::close(file).is_err());
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
-    files::write(&mount.join("f"), b"again")?;
-    ensure!(fs::read(mount.join("f"))? == b"again");
-    cluster.finish([mount])
+    ensure!(files::names(&mount.join("d"))?.is_empty());
+    files::write(&mount.join("d/f"), b"again")?;
+    ensure!(fs::read(mount.join("d/f"))? == b"again");
+    cluster.finish([mount, other])
 }
 
 #[test]
@@ -477,7 +473,7 @@ fn exclusive_create_holds_across_leader_change() -> Result<()> {
 #[test]
 fn mount_that_sleeps_through_a_leader_change_notices_that_its_lock_file_was_taken() -> Result<()> {
     let mut cluster = Cluster::builder().metas(3).faults().start()?;
-    let one = cluster.mount()?;
+    let one = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     let leader = cluster.leader()?;
     let lock = File::create_new(one.join("lock"))?;

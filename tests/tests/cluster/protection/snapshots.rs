@@ -625,7 +625,15 @@ fn ensure_prefix(dir: &Path, writer: u64, steps: &RangeInclusive<u64>) -> Result
         if steps.contains(&number) && model == found {
             return Ok(());
         }
-        WriterStep::new(writer, number).apply(&mut model);
+        let step = WriterStep::new(writer, number);
+        // A new file is empty between its `open` and its `close`.
+        if matches!(step, WriterStep::Create(_)) && steps.contains(&number) {
+            WriterStep::Create(Vec::new()).apply(&mut model);
+            if model == found {
+                return Ok(());
+            }
+        }
+        step.apply(&mut model);
     }
     bail!("{} is not the state after {steps:?} steps", dir.display())
 }

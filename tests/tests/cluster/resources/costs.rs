@@ -86,7 +86,7 @@ fn overwrite_blocks(file: &File, expected: &mut [u8], count: u64) -> Result<()> 
 }
 
 #[test]
-fn small_file_costs_one_log_entry_and_one_sync_per_replica() -> Result<()> {
+fn small_file_costs_two_log_entries_and_one_sync_per_replica() -> Result<()> {
     let case = MeteredCluster::start(Cluster::builder())?;
     let count = scaled(200, 10_000);
     files::write(
@@ -112,9 +112,10 @@ fn small_file_costs_one_log_entry_and_one_sync_per_replica() -> Result<()> {
     println!(
         "{count} files: {entries} log entries, {data_syncs} + {metadata_syncs} syncs per replica"
     );
-    // The margins cover leases of inode numbers, events and new segments.
+    // One entry creates the file, and one has its data. The margins cover leases of inode numbers,
+    // events and new segments.
     ensure!(
-        (count * 9 / 10..=count + count / 20).contains(&entries),
+        (2 * count * 9 / 10..=2 * count + count / 20).contains(&entries),
         "{entries} log entries"
     );
     ensure!((1..=count).contains(&data_syncs), "{data_syncs} syncs");

@@ -451,7 +451,7 @@ fn fail_commit(mount: &Mount, other: &Mount, name: &str) -> Result<()> {
 fn submount_survives_failed_commits_and_lookups() -> Result<()> {
     require::root()?;
     let mut cluster = Cluster::builder().faults().start()?;
-    let mount = cluster.mount_with("timeout=8s")?;
+    let mount = cluster.mount_with("timeout=8s,visibility=commit")?;
     let other = cluster.mount()?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");
@@ -496,7 +496,7 @@ fn submount_in_other_namespace_survives_invalidation() -> Result<()> {
     let mut cluster = Cluster::builder()
         .expect_log("cannot commit a file")
         .start()?;
-    let mount = cluster.mount()?;
+    let mount = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     wait_leased(&mount)?;
     let inner = mount.join("inner");

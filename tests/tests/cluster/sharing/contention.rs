@@ -105,7 +105,7 @@ impl BusyDirectory {
 }
 
 #[test]
-fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
+fn operations_in_a_busy_directory_take_few_requests() -> Result<()> {
     require::root()?;
     let busy = BusyDirectory::start_in_steady_state()?;
     let create = busy.requests_per_call(|dir, call| {
@@ -120,9 +120,10 @@ fn operations_in_a_busy_directory_take_at_most_two_requests() -> Result<()> {
         Ok(fs::remove_file(dir.join(((call + 1) % 300).to_string()))?)
     })?;
     // A mount asks the leader if it cannot tell which system call it serves, as when the caller is
-    // preempted.
+    // preempted. A new file takes a reservation, two commits, and a check for file capabilities
+    // before its first write.
     ensure!(
-        create < 2.8 && read < 1.8 && unlink < 2.8,
+        create < 4.8 && read < 1.8 && unlink < 2.8,
         "{create}, {read}, {unlink}"
     );
     busy.finish()

@@ -21,9 +21,9 @@ use dfs_tests::{
 };
 
 #[test]
-fn a_file_appears_when_it_is_closed() -> Result<()> {
+fn hidden_file_appears_when_it_is_closed() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let writer = cluster.mount()?;
+    let writer = cluster.mount_with("visibility=commit")?;
     let reader = cluster.mount()?;
     let mut file = File::create(writer.join("f"))?;
     file.write_all(&files::noise(1, 2 * CHUNK))?;
@@ -63,7 +63,9 @@ fn a_replaced_name_is_never_missing() -> Result<()> {
 
 #[test]
 fn hidden_file_keeps_only_its_own_mount_from_removing_the_directory() -> Result<()> {
-    let mut cluster = Cluster::builder().start()?;
+    let mut cluster = Cluster::builder()
+        .expect_log("cannot commit a file")
+        .start()?;
     let writer = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     fs::create_dir(writer.join("d"))?;
@@ -79,9 +81,9 @@ fn hidden_file_keeps_only_its_own_mount_from_removing_the_directory() -> Result<
 }
 
 #[test]
-fn partial_rewrite_is_never_visible() -> Result<()> {
+fn partial_hidden_rewrite_is_never_visible() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let writer = cluster.mount()?;
+    let writer = cluster.mount_with("visibility=commit")?;
     let reader = cluster.mount()?;
     // The size identifies the content. No prefix that the writer passes through has such a size.
     let content = |n: u8| vec![n; CHUNK + 1 + usize::from(n)];
@@ -356,29 +358,29 @@ fn output_of_redirected_job_is_visible_while_it_runs() -> Result<()> {
 #[test]
 fn only_live_visibility_commits_new_files_in_the_background() -> Result<()> {
     let mut cluster = Cluster::builder().start()?;
-    let default = cluster.mount_with("commit_interval=1")?;
+    let hiding = cluster.mount_with("commit_interval=1,visibility=commit")?;
     let write_once = cluster.mount_with("commit_interval=1,write_once")?;
-    let live = cluster.mount_with("commit_interval=1,visibility=live")?;
-    let mut private = File::create(default.join("private"))?;
+    let live = cluster.mount_with("commit_interval=1")?;
+    let mut hidden = File::create(hiding.join("hidden"))?;
     let mut log = File::options()
         .create(true)
         .append(true)
         .open(write_once.join("log"))?;
-    let mut shared = File::create(live.join("shared"))?;
-    private.write_all(b"x")?;
+    let mut visible = File::create(live.join("visible"))?;
+    hidden.write_all(b"x")?;
     log.write_all(b"x")?;
     // Two commits, so that a whole interval passes on every mount.
     for expected in ["x", "xx"] {
-        shared.write_all(b"x")?;
+        visible.write_all(b"x")?;
         wait::within("the open file is committed", wait::SEEN_WITHIN, || {
-            fs::read(default.join("shared")).is_ok_and(|seen| seen == expected.as_bytes())
+            fs::read(hiding.join("visible")).is_ok_and(|seen| seen == expected.as_bytes())
         })?;
     }
-    ensure!(files::names(live.path())? == ["shared"]);
-    [private, log, shared]
+    ensure!(files::names(live.path())? == ["visible"]);
+    [hidden, log, visible]
         .into_iter()
         .try_for_each(files::close)?;
-    cluster.finish([default, write_once, live])
+    cluster.finish([hiding, write_once, live])
 }
 
 #[test]
@@ -637,12 +639,12 @@ fn rename_target_survives_close_of_earlier_create() -> Result<()> {
 }
 
 #[test]
-fn a_crashed_mount_leaves_nothing_half_visible() -> Result<()> {
+fn crashed_mount_leaves_no_part_of_a_hidden_file() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--session-lease", "10s")
         .meta_flag("--gc-grace", "1s")
         .start()?;
-    let mut dying = cluster.mount()?;
+    let mut dying = cluster.mount_with("visibility=commit")?;
     let other = cluster.mount()?;
     let mut file = File::create(dying.join("half"))?;
     file.write_all(&files::noise(1, 3 * CHUNK))?;

@@ -6,8 +6,8 @@
 //! applied twice.
 //!
 //! The chunks are also stored again if the removal of a storage node has left one of them with less
-//! than a write quorum, or if all its replicas were unreachable. In that case the session is still alive, so the commit needs no
-//! precondition.
+//! than a write quorum, or if all its replicas were unreachable. In those cases the session is still
+//! alive, so the commit needs no precondition.
 
 use std::sync::Arc;
 

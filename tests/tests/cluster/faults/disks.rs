@@ -662,6 +662,17 @@ fn restore_disks(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the file of [`write_then_lose_replicas`] is absent on another mount while its chunk
+/// is, and whole once the disks are back.
+fn ensure_file_appears_with_the_disks(mut cluster: Cluster, mount: Mount) -> Result<()> {
+    let other = cluster.mount()?;
+    ensure!(files::errno(fs::metadata(other.join("f"))) == libc::ENOENT);
+    restore_disks(&cluster)?;
+    wait::until("the kept file is committed", || other.join("f").exists())?;
+    ensure!(fs::read(other.join("f"))? == files::noise(1, CHUNK));
+    cluster.finish([mount, other])
+}
+
 #[test]
 fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
     let mut cluster = tolerant_cluster().metas(3).start()?;
@@ -674,15 +685,8 @@ fn close_fails_when_all_replicas_lost_after_failover() -> Result<()> {
             && leader_logged_losses(&cluster, 0).is_ok_and(|knows| knows)
     })?;
     ensure_close_fails(writer)?;
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
     cluster.start(&leader)?;
-    restore_disks(&cluster)?;
-    wait::until("the disks are used again", || {
-        files::write(&mount.join("f"), b"works again").is_ok()
-    })?;
-    cluster.finish([mount])
+    ensure_file_appears_with_the_disks(cluster, mount)
 }
 
 #[test]
@@ -698,14 +702,7 @@ fn close_fails_when_all_replicas_lost_after_meta_restart() -> Result<()> {
         leader_logged_losses(&cluster, before).is_ok_and(|knows| knows)
     })?;
     ensure_close_fails(writer)?;
-    wait::until("the failed file is not visible", || {
-        fs::metadata(mount.join("f")).is_err()
-    })?;
-    restore_disks(&cluster)?;
-    wait::until("the disks are used again", || {
-        files::write(&mount.join("f"), b"works again").is_ok()
-    })?;
-    cluster.finish([mount])
+    ensure_file_appears_with_the_disks(cluster, mount)
 }
 
 #[test]

@@ -9,10 +9,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{
-    ensure_denied_to_other_user, ensure_errno, open, start_gated_script, start_mount, write_all,
-    write_file,
-};
+use super::{ensure_denied_to_other_user, ensure_errno, open, start_mount, write_all, write_file};
 
 pub(super) fn invalid_links_fail(case: &mut Case) -> Result<()> {
     let mount = start_mount(case)?;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use dfs_tests::{Case, Mount, wait};
+use dfs_tests::{Case, Mount};
 use rustix::{
     fs::{CWD, FileType, Mode, OFlags, fstat, mknodat},
     io::Errno,

@@ -362,13 +362,21 @@ impl VolumeSet {
             }
         }
         let batch: Vec<&WholeChunk> = new.iter().map(|position| &chunks[*position]).collect();
-        let packed = self.on_best(&Arc::new(preferred.into()), |volume, pending| {
+        let packed = self.on_best(&Arc::new(preferred.clone().into()), |volume, pending| {
             // The I/O job that runs this code already counts as load of the volume, so do not count
             // the write twice.
             drop(pending);
             volume.pack(&batch)
-        })?;
-        for (position, outcome) in new.into_iter().zip(packed) {
+        });
+        // The leader promises the free space of the whole node, so a batch that fits on no single
+        // volume must be spread over several.
+        if matches!(packed, Err(EngineError::NoSpace { .. })) && batch.len() > 1 {
+            let (head, tail) = chunks.split_at(chunks.len() / 2);
+            let mut outcomes = self.pack(head, preferred.clone())?;
+            outcomes.extend(self.pack(tail, preferred)?);
+            return Ok(outcomes);
+        }
+        for (position, outcome) in new.into_iter().zip(packed?) {
             outcomes[position] = outcome;
         }
         Ok(outcomes)
@@ -592,7 +600,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::{ChunkEntry, VolumeLimits};
+    use crate::engine::{ChunkEntry, VolumeLimits, WriteOutcome};
     use crate::volume::node_dirs::NodeDirs;
 
     fn page(ids: &BTreeSet<u8>, after: Option<u8>, limit: usize) -> ChunkPage {
@@ -637,6 +645,10 @@ mod tests {
         }
 
     fn two_volumes(dir: &std::path::Path) -> VolumeSet {
+        two_volumes_of(dir, None)
+    }
+
+    fn two_volumes_of(dir: &std::path::Path, capacity: Option<u64>) -> VolumeSet {
         let dirs = NodeDirs::open(&["one", "two"].map(|name| dir.join(name)), "storage-1")
             .expect("opens")
             .dirs;
@@ -645,6 +657,7 @@ mod tests {
                 path,
                 dir,
                 VolumeLimits {
+                    capacity,
                     share: 2,
                     ..VolumeLimits::default()
                 },
@@ -653,6 +666,20 @@ mod tests {
             ))
         };
         VolumeSet::new(dirs.into_iter().map(open).collect())
+    }
+
+    #[test]
+    fn batch_that_fits_on_no_single_volume_is_spread() {
+        let dir = tempfile::tempdir().expect("tmp");
+        let volumes = two_volumes_of(dir.path(), Some(240 << 10));
+        let data = bytes::Bytes::from(vec![7; 64 << 10]);
+        let chunks = [1, 2, 3, 4].map(|n| {
+            let info = crate::test_support::chunk_info(ChunkId([n; ChunkId::LEN]), &data);
+            WholeChunk::new(info, data.clone()).expect("valid")
+        });
+        let outcomes = volumes.pack(&chunks, volumes.volumes[0].clone());
+        let created = PackOutcome::Packed(WriteOutcome::Created);
+        assert_eq!(outcomes.expect("fits on both"), [created; 4]);
     }
 
     #[test]

@@ -309,8 +309,16 @@ impl MetaClient {
 
     /// Makes the next request about `ino` see the logged changes of that inode.
     pub(crate) async fn drain_log_of(&self, ino: InodeId) -> Result<(), Error> {
-        self.drain_log_if(|table| table.is_logged(&Target::Inode(ino)))
-            .await
+        if self.is_logged(ino) {
+            self.drain_log().await?;
+        }
+        Ok(())
+    }
+
+    /// Whether `ino` has logged changes that the leader may not have applied yet.
+    pub(crate) fn is_logged(&self, ino: InodeId) -> bool {
+        let target = Target::Inode(ino);
+        self.log.is_enabled() && self.cache.inspect(|table| table.is_logged(&target))
     }
 
     pub(crate) fn clock(&self) -> &Arc<ClusterClock> {

@@ -42,7 +42,7 @@ pub(super) async fn commit(
     let state = file.state();
     check_not_snapshot(state.ino())?;
     let mut commit = to_commit(file, changes)?;
-    file.commit(CommitMode::BetweenAppends).await?;
+    wait_for_earlier_changes(file, changes).await?;
     let lock = async { Ok(file.commit_lock().lock().await) };
     let _commit_guard = state.within_deadline("change", lock).await?;
 
@@ -65,6 +65,27 @@ pub(super) async fn commit(
         result => result?,
     };
     Ok(state.lock().finish_layout_change(commit, committed))
+}
+
+/// Commits the file, after the write-behind log.
+///
+/// The log holds the data of small files, so it stalls in an outage of the storage nodes. `O_TRUNC`
+/// of an unrelated file then overtakes it after the deadline, so that the output which follows is
+/// kept. That destroys nothing if the log is lost, because the old content is in the trash.
+async fn wait_for_earlier_changes(
+    file: &ClusterFile,
+    changes: &[LayoutChange],
+) -> Result<(), Error> {
+    let meta = file.meta();
+    if changes != [LayoutChange::Replace] || file.is_dirty() {
+        file.commit(CommitMode::BetweenAppends).await?;
+    } else if let Err(error) = meta.drain_log().await {
+        if meta.is_logged(file.ino()) {
+            return Err(error);
+        }
+        tracing::debug!(ino = %file.ino(), %error, "emptying a file ahead of the stalled log");
+    }
+    meta.log().check()
 }
 
 fn to_commit(file: &ClusterFile, changes: &[LayoutChange]) -> Result<FileCommit, Error> {

@@ -209,6 +209,24 @@ fn log_that_waits_for_storage_fails_no_other_mount() -> Result<()> {
 }
 
 #[test]
+fn redirection_to_an_existing_file_is_kept_behind_a_stalled_log() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let mount = cluster.mount_with("write_behind,timeout=3s")?;
+    let other = cluster.mount()?;
+    files::write(&mount.join("output"), b"the old content")?;
+    let dir = own_directory(&mount, "dir")?;
+    log_changes(&mut cluster, &dir)?;
+    let mut file = File::create(mount.join("output"))?;
+    std::io::Write::write_all(&mut file, b"result")?;
+    signal_storage(&mut cluster, SIGCONT)?;
+    wait::until("the storage nodes are back", || file.sync_all().is_ok())?;
+    files::close(file)?;
+    ensure!(fs::read(other.join("output"))? == b"result");
+    check_applied(&other.join("dir"))?;
+    cluster.finish([mount, other])
+}
+
+#[test]
 fn log_outlasts_its_lease_and_its_session() -> Result<()> {
     let mut cluster = Cluster::builder()
         .meta_flag("--session-lease", "3s")

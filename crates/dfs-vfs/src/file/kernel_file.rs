@@ -158,6 +158,13 @@ impl KernelFile {
 
     // Changes through this mount
 
+    /// Like [`Self::record_new_call`], for a request that changes the content.
+    pub(crate) fn record_new_write(&self) {
+        if self.view.lock().write_began(calling_thread()) {
+            self.settled.notify_waiters();
+        }
+    }
+
     /// Records a change of the content, which the kernel applies to its size too.
     pub(crate) fn record_write(&self) {
         self.view().written();

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use dfs_client::{CallingThread, ClusterFile, FileReader, GrantKeeper};
+use dfs_client::{CallingThread, ClusterFile, FileReader, GrantKeeper, LockHolder};
 use dfs_types::InodeId;
 
 use super::{
@@ -119,6 +119,19 @@ impl FileHandle {
         } else {
             Closer::Unfinished
         }
+    }
+
+    /// Whether the uncommitted data is all that of other processes than the one of `thread`, which
+    /// has only inherited a descriptor. Every command of `script >log` closes one when it exits.
+    pub(crate) fn is_bystander(&self, thread: u32) -> bool {
+        let is_writer = || {
+            let process = LockHolder::of(process_of(thread));
+            self.inode.is_written_by(&[process])
+        };
+        thread != self.opener
+            && self.inode.state() == FileState::Dirty
+            && self.inode.is_written_by(&[LockHolder::Unidentified])
+            && !is_writer()
     }
 
     /// Whether [`Self::reader`] has been called.

@@ -25,8 +25,8 @@ use dfs_types::{Attr, ErrorCode, InodeId, SetAttr};
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
-    sync::{OnceCell, OwnedRwLockReadGuard, RwLock},
-    time::Instant,
+    sync::{OnceCell, OwnedRwLockReadGuard, RwLock, oneshot},
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -79,7 +79,7 @@ struct InodeState {
     lock_losses: LockLossCursor,
     timer: CommitTimer,
     has_background_commit: bool,
-    /// Whether a reader has waited in vain for a commit, and none has succeeded since.
+    /// Whether [`OpenInode::try_commit`] has waited in vain, and no commit has succeeded since.
     has_slow_commit: bool,
 }
 
@@ -486,7 +486,7 @@ impl OpenInode {
         handle: Option<u64>,
         event: FileEvent,
     ) -> Result<ContentChange<'_>, Error> {
-        self.kernel_file.record_new_call();
+        self.kernel_file.record_new_write();
         let file = self.file().await?;
         // A truncation that is refused must not hide the file.
         self.mount().client().locks().check_caller(self.ino)?;
@@ -719,20 +719,36 @@ impl OpenInode {
         });
     }
 
-    /// Whether a reader on this mount could see appended data at an offset that is not final, and a
-    /// commit is likely to settle that promptly.
+    /// Whether a reader on this mount could see appended data at an offset that is not final.
     pub(super) fn has_appends_to_settle(&self) -> bool {
         let inner = self.inner.lock();
         inner.state == FileState::Dirty
-            && !inner.has_slow_commit
             && (inner.descriptors).any(|_, descriptor| descriptor.access() == Access::Read)
             && (self.file.get()).is_some_and(ClusterFile::has_uncommitted_appends)
     }
 
-    /// Records that a commit has not ended promptly.
-    pub(super) fn record_slow_commit(&self) {
-        let mut inner = self.inner.lock();
-        inner.has_slow_commit = inner.state.is_dirty();
+    /// Runs `commit` for a caller that can do without it, and returns whether it has succeeded
+    /// within `limit`. After one that has not, no such caller waits until a commit succeeds.
+    pub(crate) async fn try_commit(
+        &self,
+        limit: Duration,
+        commit: impl Future<Output = Result<(), Error>> + Send + 'static,
+    ) -> bool {
+        if self.inner.lock().has_slow_commit {
+            return false;
+        }
+        let (sender, outcome) = oneshot::channel();
+        self.mount().spawn(async move {
+            // The caller may have stopped waiting. The inode keeps the data after a timeout, and
+            // reports a failure through its handles.
+            let _ = sender.send(commit.await);
+        });
+        let has_succeeded = matches!(timeout(limit, outcome).await, Ok(Ok(Ok(()))));
+        if !has_succeeded {
+            let mut inner = self.inner.lock();
+            inner.has_slow_commit = inner.state.is_dirty();
+        }
+        has_succeeded
     }
 
     /// Hands `commit` over to the write-behind log, which finishes it later. If the log cannot take

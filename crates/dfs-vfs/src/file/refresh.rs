@@ -11,10 +11,7 @@ use dfs_client::ClusterFile;
 use dfs_types::Attr;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     descriptor::Access,
@@ -276,16 +273,10 @@ async fn settle_appends(inode: &Arc<OpenInode>) {
         if !inode.has_appends_to_settle() {
             return;
         }
-        let (settled, is_settled) = oneshot::channel();
         let appended = Arc::clone(inode);
-        inode.mount().spawn(async move {
-            // The inode keeps the data after a timeout, and reports a failure through its handles.
-            let _ = appended.commit(FileEvent::SyncVisible, None).await;
-            // The reader may have stopped waiting.
-            let _ = settled.send(());
-        });
-        if timeout(STAT_WAIT, is_settled).await.is_err() {
-            return inode.record_slow_commit();
+        let commit = async move { appended.commit(FileEvent::SyncVisible, None).await };
+        if !inode.try_commit(STAT_WAIT, commit).await {
+            return;
         }
     }
 }

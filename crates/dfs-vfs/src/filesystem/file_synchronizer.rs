@@ -3,7 +3,7 @@
 //!
 //! A method that implements a system call is documented on `FileSystem`, under the same name.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use dfs_types::InodeId;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -25,6 +25,9 @@ use crate::{
 
 /// Maximum number of concurrent commits when all files are committed.
 const COMMITS_MAX: usize = 16;
+
+/// How long the close of a [bystander](FileHandle::is_bystander) waits for the commit.
+const BYSTANDER_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) struct FileSynchronizer {
     mount: Arc<MountContext>,
@@ -83,9 +86,17 @@ impl FileSynchronizer {
         let mut outcome = Ok(());
         if open.access() != Access::Read {
             let event = FileEvent::Close(open.closer(caller.pid));
-            outcome = self
-                .commit_and_report(handle, &open, event, Syscall::Close)
-                .await;
+            if open.is_bystander(caller.pid) {
+                // As on NFS, a child that is started to use the file on another host finds the data
+                // there. But an outage must neither hold up nor fail every command of a script.
+                let inode = Arc::clone(open.inode());
+                let commit = async move { inode.commit_or_log(event, Some(handle)).await };
+                open.inode().try_commit(BYSTANDER_WAIT, commit).await;
+            } else {
+                outcome = self
+                    .commit_and_report(handle, &open, event, Syscall::Close)
+                    .await;
+            }
         }
         let unlocked = self.locker.flush(handle, open.inode(), lock_owner, caller);
         outcome.and(unlocked.await)

@@ -139,6 +139,9 @@ pub(crate) struct FileView {
     size_sent_at: Option<Instant>,
     /// The readers of an oversized file that have been let through.
     readers: Vec<UnsettledThread>,
+    /// The thread whose append has made the pages of an oversized file stale. It may go on with
+    /// sendfile(2) or a mapping, which would get removed bytes during a catch-up.
+    appender: Option<UnsettledThread>,
     /// The offsets of the unanswered READs that go beyond the end of an oversized file.
     reads_past_end: Vec<u64>,
     /// The offsets of the short replies that are about to reduce the kernel's size.
@@ -164,6 +167,7 @@ impl FileView {
             invalidated_at: None,
             size_sent_at: None,
             readers: Vec::new(),
+            appender: None,
             reads_past_end: Vec::new(),
             reductions: Vec::new(),
             truncation: Truncation::None,
@@ -188,6 +192,7 @@ impl FileView {
         self.content = Some(content);
         self.size_floor = self.size_floor.min(content.size);
         self.readers.retain(|reader| reader.until > now);
+        self.appender.take_if(|appender| appender.until <= now);
         if self.size_sent_at.is_some_and(|at| at + SETTLE_TIME <= now) {
             self.size_sent_at = None;
             self.size.set_max(content.size);
@@ -214,6 +219,7 @@ impl FileView {
     pub(crate) fn closed(&mut self) {
         self.opened_epoch = None;
         self.readers.clear();
+        self.appender = None;
     }
 
     /// Records that the kernel has dropped the pages from before `epoch` by itself.
@@ -224,6 +230,14 @@ impl FileView {
     /// Records a request of `thread` which proves that its previous system call has returned.
     /// Returns whether anything was waiting for that.
     pub(crate) fn heard_from(&mut self, thread: CallingThread) -> bool {
+        let is_own = |appender: &mut UnsettledThread| appender.thread == thread;
+        let was_appender = thread.is_known() && self.appender.take_if(is_own).is_some();
+        self.write_began(thread) || was_appender
+    }
+
+    /// Like [`Self::heard_from`], for a WRITE. It may continue an append, which the kernel splits
+    /// at a page that it has not cached.
+    pub(crate) fn write_began(&mut self, thread: CallingThread) -> bool {
         if !thread.is_known() {
             return false;
         }
@@ -274,10 +288,10 @@ impl FileView {
         let was_behind = self.is_behind();
         self.mark_pages_stale();
         self.size.include(end);
-        // The thread may go on with sendfile(2) or a mapping, which would get removed bytes during
-        // a catch-up. Further appends must not postpone the catch-up again.
+        // Further appends must not postpone the catch-up again.
         if self.is_oversized() && !was_behind {
-            self.let_through(thread, now);
+            let until = now + SETTLE_TIME;
+            self.appender = Some(UnsettledThread { thread, until });
         }
     }
 
@@ -348,7 +362,8 @@ impl FileView {
             return Step::Done;
         }
         if self.is_settling() {
-            let last = self.readers.iter().map(|reader| reader.until).max();
+            let threads = self.readers.iter().chain(&self.appender);
+            let last = threads.map(|thread| thread.until).max();
             return Step::Wait(last.unwrap_or(now + CHECK_INTERVAL));
         }
         if must_drop {
@@ -496,7 +511,7 @@ impl FileView {
     /// Whether a read depends on the kernel accepting a smaller size. That can still be so after
     /// the file has grown again.
     fn is_settling(&self) -> bool {
-        !self.reductions.is_empty() || !self.readers.is_empty()
+        !self.reductions.is_empty() || !self.readers.is_empty() || self.appender.is_some()
     }
 
     fn content_size(&self) -> u64 {

@@ -68,6 +68,21 @@ fn redirected_output_is_committed_after_an_outage() -> Result<()> {
 }
 
 #[test]
+fn command_that_has_written_nothing_to_a_shared_log_succeeds_in_an_outage() -> Result<()> {
+    let mut cluster = Cluster::builder().faults().start()?;
+    let here = cluster.mount_with(SHORT_TIMEOUT)?;
+    let there = cluster.mount()?;
+    lose_write_quorum(&mut cluster)?;
+    // sleep(1) checks the result of closing its output.
+    let script = "exec >\"$1\"; echo one; sleep 0 && echo two";
+    let log = here.join("log").display().to_string();
+    files::run("sh", &["-c", script, "sh", &log])?;
+    cluster.start_all()?;
+    wait_for_content(&there, "log", b"one\ntwo\n")?;
+    cluster.finish([here, there])
+}
+
+#[test]
 fn calls_that_need_the_kept_data_fail_and_have_no_effect() -> Result<()> {
     let mut cluster = Cluster::builder().faults().start()?;
     let mut here = cluster.mount_with(SHORT_TIMEOUT)?;

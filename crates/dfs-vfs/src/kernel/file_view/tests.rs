@@ -246,3 +246,22 @@ fn inherited_file_is_caught_up_when_its_content_is_known() {
     view.observe(ContentState { epoch: 0, size: 7 }, now);
     assert!(view.is_behind() && view.is_undersized() && view.is_oversized());
 }
+
+#[test]
+fn second_part_of_a_misplaced_append_neither_ends_nor_extends_its_wait() {
+    let mut file = File::open(19_000);
+    file.remote_commit(0);
+    file.catch_up();
+    let until = file.now + SETTLE_TIME;
+    for (size, end) in [(1480, 20_480), (3000, 22_000)] {
+        assert!(!file.view.write_began(READER));
+        file.content.size = size;
+        file.view.observe(file.content, file.now);
+        file.view.append_misplaced(end, READER, file.now);
+        file.view.written();
+        assert_eq!(file.step(), Step::Wait(until));
+        file.pass(Duration::from_millis(1));
+    }
+    assert!(file.view.heard_from(READER));
+    assert_eq!(file.step(), Step::DropPages);
+}

@@ -13,7 +13,7 @@ chosen_profile=${BUILD_PROFILE:-}
 . "$(dirname "$0")/lib/common.sh"
 
 default_steps=(build unit smoke sim quickstart)
-ci_steps=(fmt shellcheck ruff workflows book deny clippy cluster seeds posix s3 quickstart_s3)
+ci_steps=(fmt shellcheck ruff workflows book deny cluster seeds posix s3 quickstart_s3 clippy)
 long_steps=(doc slow fsx kernels mpi analytics console write_behind s3_unit s3_full reexport dashboard containers bench scale install upgrade fresh)
 quick_steps=(fmt clippy build unit smoke)
 
@@ -223,6 +223,8 @@ step_deny() {
 }
 
 step_clippy() {
+    # With a directory of its own, this can run beside a build.
+    export CARGO_TARGET_DIR=$TARGET/clippy
     cargo clippy --workspace "${GATEWAY[@]}" --all-targets --locked -- -D warnings
     # The workspace as a whole always has the feature test-support, so only this shows that a release compiles without it.
     cargo clippy --features dfs-s3/gateway --bin dfs-meta --bin dfs-storage --locked -- -D warnings

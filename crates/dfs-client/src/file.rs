@@ -85,7 +85,6 @@ use self::{
     read_plan::{LayoutRequest, ReadPlan},
     registry::BufferOwner,
     state::OpenFileState,
-    transaction::Transaction,
     uncreated::UncreatedFile,
     write_lock::WriteLock,
     writer::{ContentWriter, WritePosition},
@@ -693,7 +692,7 @@ impl ClusterFile {
     /// # Errors
     /// Same as [`ClusterFile::write_at`].
     pub async fn replace_content(&self) -> Result<(), Error> {
-        ContentWriter::edit(self, 0, Transaction::replace_content).await
+        ContentWriter::replace(self).await
     }
 
     /// Makes `change` with the next commit.

@@ -242,6 +242,12 @@ impl<'a> ContentWriter<'a> {
         writer.apply(apply)
     }
 
+    /// Empties `file`. That adds no data, so a commit that waits in the log can include it.
+    pub(super) async fn replace(file: &'a ClusterFile) -> Result<(), Error> {
+        let mut writer = Self::lock(file, 0, Some(0), ContentStep::Edit).await?;
+        writer.apply(Transaction::replace_content)
+    }
+
     /// Sets the size of `file`.
     pub(super) async fn truncate(file: &'a ClusterFile, size: u64) -> Result<(), Error> {
         let mut writer = Self::lock(file, size, None, ContentStep::Edit).await?;

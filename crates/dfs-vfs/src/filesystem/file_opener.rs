@@ -299,7 +299,7 @@ impl FileOpener {
         let begin_content = async {
             let visibility = self.visibility(&attr, mode);
             if mode.truncates() {
-                let empty = Self::empty(inode, visibility);
+                let empty = self.empty(inode, visibility);
                 inode.kernel_file().truncate(0, empty).await?;
             }
             if is_new && inode.state() == FileState::Dirty {
@@ -332,12 +332,18 @@ impl FileOpener {
     }
 
     /// Applies `O_TRUNC`.
-    async fn empty(inode: &Arc<OpenInode>, visibility: Visibility) -> Result<(), Error> {
+    async fn empty(&self, inode: &Arc<OpenInode>, visibility: Visibility) -> Result<(), Error> {
+        // If the file's own creation is stuck in the write-behind log, no other mount has it yet.
+        let is_stuck = async || {
+            let client = self.mount.client();
+            inode.is_logged() && client.drain_log().await.is_err() && inode.is_logged()
+        };
         match visibility {
             Visibility::Commit => inode.replace_hidden().await,
             // `O_TRUNC` applies to a new file too, because another mount may have opened the same
             // new file and may commit data to it first. It is part of the commit of the creation.
-            Visibility::Live if inode.is_new() => {
+            Visibility::Live if inode.is_new() || is_stuck().await => {
+                cancellation::check()?;
                 let change = inode.begin_write(None).await?;
                 let outcome = change.file().replace_content().await;
                 change.finish(outcome)

@@ -216,13 +216,21 @@ fn redirection_to_an_existing_file_is_kept_behind_a_stalled_log() -> Result<()> 
     files::write(&mount.join("output"), b"the old content")?;
     let dir = own_directory(&mount, "dir")?;
     log_changes(&mut cluster, &dir)?;
-    let mut file = File::create(mount.join("output"))?;
-    std::io::Write::write_all(&mut file, b"result")?;
+    files::write(&dir.join("queued"), b"the old content")?;
+    // One is committed, the log is sending the next, and the last waits behind that.
+    let names = ["output", "dir/sub/published", "dir/queued"];
+    let mut outputs = Vec::new();
+    for name in names {
+        let mut file = File::create(mount.join(name))?;
+        std::io::Write::write_all(&mut file, b"new")?;
+        outputs.push(file);
+    }
     signal_storage(&mut cluster, SIGCONT)?;
-    wait::until("the storage nodes are back", || file.sync_all().is_ok())?;
-    files::close(file)?;
-    ensure!(fs::read(other.join("output"))? == b"result");
-    check_applied(&other.join("dir"))?;
+    wait::until("the log is applied", || sync(mount.path()).is_ok())?;
+    for (file, name) in outputs.into_iter().zip(names) {
+        files::close(file)?;
+        ensure!(fs::read(other.join(name))? == b"new", "{name}");
+    }
     cluster.finish([mount, other])
 }
 

@@ -106,6 +106,7 @@ enum Truncation {
 #[derive(Clone, Copy, Debug)]
 struct PageDrop {
     epoch: u64,
+    began_at: Instant,
     /// Whether a padded page or an invalidation has come since it began.
     is_disturbed: bool,
 }
@@ -371,6 +372,7 @@ impl FileView {
             self.size_floor = size;
             self.page_drop = Some(PageDrop {
                 epoch: self.epoch,
+                began_at: now,
                 is_disturbed: false,
             });
             return Step::DropPages;
@@ -435,7 +437,11 @@ impl FileView {
             Truncation::Replied(_) | Truncation::None => {}
         }
         let size = self.content_size();
-        self.size_floor = self.size_floor.min(end);
+        // The pages of an earlier READ are about to be dropped, so they must not limit the size.
+        let outlasts = |page_drop: PageDrop| read.received_at >= page_drop.began_at;
+        if self.page_drop.is_none_or(outlasts) {
+            self.size_floor = self.size_floor.min(end);
+        }
         if self.size.max() <= end {
             return ShortRead::Reply;
         }

@@ -349,7 +349,9 @@ fn commit_that_advances_outlasts_the_timeout() -> Result<()> {
     const EXTENTS: usize = 17_000;
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::builder().delay_proxies().start()?;
-    let mount = cluster.mount_with(&format!("timeout={}s", TIMEOUT.as_secs()))?;
+    // On a slow machine, background commits would otherwise take most of the extents.
+    let options = format!("timeout={}s,commit_interval=none", TIMEOUT.as_secs());
+    let mount = cluster.mount_with(&options)?;
     // A first commit fetches the ids and the placement that any later one needs before its first
     // step.
     files::write(&mount.join("first"), b"x")?;

@@ -265,3 +265,22 @@ fn second_part_of_a_misplaced_append_neither_ends_nor_extends_its_wait() {
     assert!(file.view.heard_from(READER));
     assert_eq!(file.step(), Step::DropPages);
 }
+
+#[test]
+fn short_read_from_before_a_drop_does_not_limit_the_extension() {
+    let mut file = File::open(100);
+    let read = PageRead {
+        range: 0..4096,
+        thread: OTHER,
+        received_at: file.now,
+    };
+    file.pass(Duration::from_millis(1));
+    file.remote_commit(200);
+    let epoch = file.view.epoch();
+    assert_eq!(file.step(), Step::DropPages);
+    assert_eq!(file.view.short_read(&read, 100, file.now), ShortRead::Reply);
+    file.view.pages_dropped();
+    file.remote_commit(300);
+    let step = file.view.next_step(epoch, file.now);
+    assert_eq!(step, Step::Extend { from: 100, to: 200 });
+}

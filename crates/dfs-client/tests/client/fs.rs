@@ -249,7 +249,7 @@ async fn write_that_fails_after_it_was_accepted_prevents_the_commit() -> io::Res
     cluster.heal();
     let error = file.close().await.expect_err("failed");
     assert!(error.to_string().contains("cannot write inode"), "{error}");
-    assert!(!dfs.exists("f").await?);
+    assert!(!connect(&cluster).await.exists("f").await?);
     Ok(())
 }
 

@@ -452,7 +452,7 @@ async fn concurrent_small_uploads_share_one_placement_and_one_request() {
 #[tokio::test]
 async fn small_upload_is_streamed_if_framed_connections_are_refused() {
     let cluster = Cluster::start(1, 3).await;
-    let dfs = cluster.connect_impatient().await;
+    let dfs = cluster.connect().await;
     cluster.inject_storage("PutChunk", Fault::RefuseFramed);
     let file = put(&dfs, "f", b"data").await;
     assert_eq!((cluster.puts(), dfs.avoided_nodes()), (2, 0));
@@ -475,21 +475,25 @@ fn queued_uploads(cluster: &Cluster) -> usize {
 #[tokio::test]
 async fn commit_waits_beyond_its_deadline_in_a_queue_that_advances() {
     let cluster = Cluster::start(1, 3).await;
+    let patient = cluster.connect().await;
+    let ino = put(&patient, "f", b"old").await.ino();
     let dfs = cluster.connect_impatient().await;
-    let file = put(&dfs, "f", b"old").await;
+    let file = dfs.open_file(ino).await.expect("opens");
     assert_eq!(queued_uploads(&cluster), 0, "the nodes are idle");
     overload(&cluster, Fault::Queue(SHORT_DEADLINE * 5 / 2));
     file.write_at(0, b"new").await.expect("written");
     commit(&file).await;
     assert_eq!((queued_uploads(&cluster), dfs.avoided_nodes()), (1, 0));
-    assert_eq!(content(&dfs, file.ino()).await, b"new");
+    assert_eq!(content(&patient, ino).await, b"new");
 }
 
 #[tokio::test]
 async fn commit_times_out_in_a_queue_that_is_stuck() {
     let cluster = Cluster::start(1, 3).await;
+    let patient = cluster.connect().await;
+    let ino = put(&patient, "f", b"old").await.ino();
     let dfs = cluster.connect_impatient().await;
-    let file = put(&dfs, "f", b"old").await;
+    let file = dfs.open_file(ino).await.expect("opens");
     overload(&cluster, Fault::HoldRequest);
     file.write_at(0, b"new").await.expect("written");
     let error = file.commit(CommitMode::Foreground).await;
@@ -500,8 +504,10 @@ async fn commit_times_out_in_a_queue_that_is_stuck() {
 #[tokio::test]
 async fn commit_times_out_if_its_upload_fails_after_every_turn() {
     let cluster = Cluster::start(1, 3).await;
+    let patient = cluster.connect().await;
+    let ino = put(&patient, "f", b"old").await.ino();
     let dfs = cluster.connect_impatient().await;
-    let file = put(&dfs, "f", b"old").await;
+    let file = dfs.open_file(ino).await.expect("opens");
     overload(&cluster, Fault::Queue(Duration::ZERO));
     cluster.inject_storage("PutChunk", Fault::Reject(ErrorCode::Io));
     file.write_at(0, b"new").await.expect("written");
@@ -547,8 +553,10 @@ async fn failed_primary_is_retried_with_a_new_chunk_id() {
 #[tokio::test]
 async fn commit_outlasts_an_outage_after_its_caller_has_timed_out() {
     let cluster = Cluster::start(1, 3).await;
+    let patient = cluster.connect().await;
+    let ino = put(&patient, "f", b"old").await.ino();
     let dfs = cluster.connect_impatient().await;
-    let file = put(&dfs, "f", b"old").await;
+    let file = dfs.open_file(ino).await.expect("opens");
     for (method, data) in [("PutChunk", b"one"), ("Mutate", b"two")] {
         cluster.inject_storage(method, Fault::Reject(ErrorCode::Unavailable));
         cluster.meta().inject(method, Fault::LoseResponse, ALWAYS);
@@ -565,7 +573,7 @@ async fn commit_outlasts_an_outage_after_its_caller_has_timed_out() {
         cluster.heal();
         wait_until("the commit finishes", || !file.is_dirty()).await;
     }
-    assert_eq!(content(&dfs, file.ino()).await, b"oldonetwo");
+    assert_eq!(content(&patient, ino).await, b"oldonetwo");
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     context::MountContext,
     error::Error,
-    kernel::{NameState, heuristics::retried_calls::Attempt},
+    kernel::{NameState, heuristics::retried_calls::Attempt, page_cache::ReplyUse},
     takeover::CheckpointLog,
     types::{AttrReply, CommitStats, EntryReply},
 };
@@ -287,8 +287,12 @@ impl OpenInodes {
             return (committed, true);
         }
         let Some(inode) = self.get(committed.ino) else {
-            self.mount.kernel().pages().replace_attr(&committed);
-            return (committed, true);
+            let kernel = self.mount.kernel();
+            let reply_use = kernel.pages().record_reply_of_closed(&committed);
+            if reply_use == ReplyUse::Ignore {
+                kernel.invalidate_attr(committed.ino);
+            }
+            return (committed, reply_use == ReplyUse::Adopt);
         };
         let mut attr = refresh::merge_attr(&inode, committed);
         let may_cache = inode.kernel_file().prepare_early_reply(&mut attr);
@@ -304,6 +308,7 @@ impl OpenInodes {
             attr.size = kernel_file.attr_for_stat(inode.file().await?).await.size;
             kernel_file.record_reply(attr);
         }
+        self.mount.kernel().pages().confirm_access(attr);
         Ok(())
     }
 

@@ -27,7 +27,7 @@ use crate::{
     error::Error,
     kernel::{
         file_view::{FileView, PageRead, ShortRead, Step},
-        page_cache::SizeBounds,
+        page_cache::{PageRetention, SizeBounds},
     },
     types::CacheMode,
 };
@@ -66,16 +66,20 @@ impl KernelFile {
         let ino = file.ino();
         let content = file.content_state();
         let (mut size, mut pages) = (SizeBounds::exactly(0), CacheMode::Keep);
+        let mut retention = PageRetention::default();
         if file.is_created() {
             let closed = mount.kernel().pages();
             size = closed.size_bounds(ino);
             // A concurrent lookup may give the kernel this size without finding the file open.
             size.include(content.size);
-            if closed.take_version(ino) != Some(file.attr().data_version) {
-                pages = CacheMode::Drop;
+            match closed.take_pages(ino) {
+                Some((version, kept)) if version == file.attr().data_version => retention = kept,
+                Some(_) | None => pages = CacheMode::Drop,
             }
         }
-        let kernel_file = Self::with_view(ino, mount, FileView::new(Some(content), size, pages));
+        let mut view = FileView::new(Some(content), size, pages);
+        view.retain_pages(retention);
+        let kernel_file = Self::with_view(ino, mount, view);
         kernel_file.attach(file);
         kernel_file
     }
@@ -146,7 +150,7 @@ impl KernelFile {
         let view = self.view();
         let valid = data_version.filter(|_| view.cache_mode() == CacheMode::Keep);
         let closed = self.mount.kernel().pages();
-        closed.record_close(self.ino, valid, view.size_bounds());
+        closed.record_close(self.ino, valid, view.retention(), view.size_bounds());
     }
 
     /// Records that the calling thread has returned from its previous system call.
@@ -231,8 +235,13 @@ impl KernelFile {
 
     /// Records that a reply carries `attr`. Returns whether the kernel may cache them.
     pub(crate) fn record_reply(&self, attr: &Attr) -> bool {
-        self.mount.kernel().pages().replace_attr(attr);
-        self.view().size_replied(attr.size)
+        let has_access = self.mount.kernel().pages().record_reply(attr);
+        let mut view = self.view();
+        if has_access && view.spare_pages(attr.size) {
+            self.void_replies(&mut view);
+            return false;
+        }
+        view.size_replied(attr.size)
     }
 
     /// Like [`Self::record_reply`], for a reply that cannot wait for the kernel to catch up. The
@@ -245,6 +254,7 @@ impl KernelFile {
                 Some(size) => {
                     attr.size = size;
                     view.size_replied(size);
+                    self.mount.kernel().pages().record_reply(attr);
                 }
                 None => self.void_replies(&mut view),
             }

@@ -36,7 +36,7 @@ use std::{
 
 use dfs_client::{CallingThread, ContentState};
 
-use super::page_cache::SizeBounds;
+use super::page_cache::{PageRetention, SizeBounds};
 use crate::types::CacheMode;
 
 /// Time that a thread gets to finish a read of an oversized file, and that a request may take to
@@ -148,6 +148,7 @@ pub(crate) struct FileView {
     /// The offsets of the short replies that are about to reduce the kernel's size.
     reductions: Vec<u64>,
     truncation: Truncation,
+    retention: PageRetention,
 }
 
 impl FileView {
@@ -172,6 +173,7 @@ impl FileView {
             reads_past_end: Vec::new(),
             reductions: Vec::new(),
             truncation: Truncation::None,
+            retention: PageRetention::default(),
         }
     }
 
@@ -207,6 +209,7 @@ impl FileView {
     /// Records that the cached pages differ from the content.
     pub(crate) fn mark_pages_stale(&mut self) {
         self.epoch += 1;
+        self.retention = PageRetention::default();
         self.size_sent_at = None;
     }
 
@@ -259,6 +262,16 @@ impl FileView {
         may_cache
     }
 
+    /// Returns whether the kernel should ignore a reply with the size `size`, because all that it
+    /// would do is to drop current pages. Such a reply counts against the [`PageRetention`].
+    pub(crate) fn spare_pages(&mut self, size: u64) -> bool {
+        let has_size = self.size == SizeBounds::exactly(size) && size == self.content_size();
+        has_size
+            && self.cache_mode() == CacheMode::Keep
+            && !self.is_settling()
+            && self.retention.take_reply()
+    }
+
     /// Records that a GETATTR is answered after a catch-up. `reader` is its thread if that is about
     /// to read.
     pub(crate) fn getattr_replied(&mut self, reader: Option<CallingThread>, now: Instant) {
@@ -281,6 +294,12 @@ impl FileView {
         if self.is_sized() {
             self.size.set_min(size);
         }
+        self.retention = PageRetention::after_write(size);
+    }
+
+    /// Continues the retention that the pages had while the file was closed.
+    pub(crate) fn retain_pages(&mut self, retention: PageRetention) {
+        self.retention = retention;
     }
 
     /// Records that the kernel has placed an append at its own size, so that it ends at `end`,
@@ -474,6 +493,10 @@ impl FileView {
 
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    pub(crate) fn retention(&self) -> PageRetention {
+        self.retention
     }
 
     pub(crate) fn size_bounds(&self) -> SizeBounds {

@@ -202,6 +202,32 @@ fn cached_bytes(file: &File, length: usize) -> Result<usize> {
 }
 
 #[test]
+fn own_writes_keep_the_page_cache() -> Result<()> {
+    const SIZE: usize = 8 << 20;
+    let mut cluster = Cluster::builder().start()?;
+    let here = cluster.mount()?;
+    let there = cluster.mount()?;
+    let path = here.join(FILE_NAME);
+    let mut content = files::noise(1, SIZE);
+    files::write(&path, &content)?;
+    for round in 0..3 {
+        let file = File::options().read(true).write(true).open(&path)?;
+        let before = file.metadata()?.modified()?;
+        content[round * PAGE..][..PAGE].fill(b'x');
+        file.write_all_at(&[b'x'; PAGE], (round * PAGE) as u64)?;
+        file.sync_data()?;
+        pread(&file, &content, 0, 4 * PAGE)?;
+        ensure!(file.metadata()?.modified()? > before, "round {round}");
+        let cached = cached_bytes(&file, SIZE)?;
+        ensure!(cached == SIZE, "{cached} bytes are cached in round {round}");
+        files::close(file)?;
+        let modified = path.metadata()?.modified()?;
+        ensure!(modified == there.join(FILE_NAME).metadata()?.modified()?);
+    }
+    cluster.finish([here, there])
+}
+
+#[test]
 fn random_4k_read_transfers_at_most_8k_in_one_request() -> Result<()> {
     const SLOT_BYTES: usize = 64 << 10;
     let cold = ColdFile::create(16 << 20, "ro")?;

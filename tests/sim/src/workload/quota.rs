@@ -86,9 +86,13 @@ async fn create(
     }
     let closed = mount.close_new_content(handle, &written).await;
     let is_incomplete = is_hidden && written.is_err();
+    // A file without a name needs quota for all its data at every commit. No grant covers that,
+    // because another mount can remove the name after the last write.
+    let is_unlinked = shared.lock().quota_history.unlinked.contains(&id);
     if let Err(error) = &closed
         && is_refusal(error)
         && !is_incomplete
+        && !is_unlinked
         && now() < reachable_at + OUTAGE_MIN
     {
         shared.record_violation(format!("file {id} lacks space in close: {error}"));

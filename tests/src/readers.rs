@@ -32,7 +32,9 @@ impl ReadMethod {
 /// # Errors
 /// A system call fails. An access to a mapping that would raise SIGBUS fails with `EFAULT`.
 pub fn read(file: &File, method: ReadMethod, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; length];
+    // Untouched memory would fault between the kernel's check of the size and its copy. After a
+    // truncation in that pause, any file system returns zeros.
+    let mut bytes = vec![u8::MAX; length];
     let count = match method {
         _ if length == 0 => 0,
         ReadMethod::Read => file.read_at(&mut bytes, offset)?,

@@ -30,7 +30,7 @@ use super::{
     layout_cache::LayoutCache,
     new_inode::PendingInode,
     salvage::SalvagedWrites,
-    transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup},
+    transaction::{Cleanup, SpacePolicy, Transaction, UploadGroup, uncounted_bytes},
 };
 use crate::{
     Error, LockHolder,
@@ -431,10 +431,14 @@ impl<F: Clone> FileLayers<F> {
     /// Returns the quota that has yet to be charged if `added_bytes` are put where the file has no
     /// data.
     pub(super) fn missing_quota(&self, added_bytes: u64) -> u64 {
-        let Some(dirty) = self.dirty.as_ref().filter(|_| added_bytes > 0) else {
-            return added_bytes;
-        };
-        dirty.missing_quota(&self.attr_below_dirty(), added_bytes)
+        if added_bytes == 0 {
+            return 0;
+        }
+        let base = self.attr_below_dirty();
+        match &self.dirty {
+            Some(dirty) => dirty.missing_quota(&base, added_bytes),
+            None => added_bytes + uncounted_bytes(&base),
+        }
     }
 
     fn attr_below_dirty(&self) -> Attr {

@@ -59,6 +59,13 @@ pub(super) struct Transaction<F> {
     uploads: Arc<UploadGroup>,
 }
 
+/// Returns the bytes of an unlinked file with the attributes `base`. They are not part of a quota's
+/// usage, so every commit that adds data needs free quota for them too.
+pub(super) fn uncounted_bytes(base: &Attr) -> u64 {
+    let is_unlinked = base.nlink == 0 && base.data_version > 0;
+    if is_unlinked { base.allocated_bytes } else { 0 }
+}
+
 impl<F> Transaction<F> {
     pub(super) fn new(context: &Arc<FileContext>, session: Arc<Session>, ino: InodeId) -> Self {
         Self {
@@ -152,9 +159,8 @@ impl<F> Transaction<F> {
         let by_size = (allocated.saturating_sub(self.staged_hole_bytes) + added_bytes)
             .saturating_sub(base.allocated_bytes);
         let by_writes = self.grown_bytes.saturating_add(added_bytes);
-        by_size
-            .min(by_writes)
-            .saturating_sub(self.charges.quota.amount())
+        let needed = by_size.min(by_writes).saturating_add(uncounted_bytes(base));
+        needed.saturating_sub(self.charges.quota.amount())
     }
 
     /// Takes over the `charges` for a change that has just been made, and that has put
@@ -199,7 +205,8 @@ impl<F> Transaction<F> {
             .changes
             .allocated_bytes(base.size, base.allocated_bytes);
         let growth = allocated.saturating_sub(base.allocated_bytes);
-        self.charges.quota.shrink_to(growth);
+        let uncounted = if growth > 0 { uncounted_bytes(base) } else { 0 };
+        self.charges.quota.shrink_to(growth + uncounted);
     }
 
     /// Asks the cluster to delete the chunks that are no longer part of the file. `neighbor` is an

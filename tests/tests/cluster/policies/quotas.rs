@@ -57,6 +57,29 @@ fn fill(dir: &Path, writer: usize, data: &[u8]) -> Result<usize> {
 }
 
 #[test]
+fn write_to_an_unlinked_file_fails_at_the_quota_and_loses_nothing() -> Result<()> {
+    const PIECE: usize = 300_000;
+    let mut cluster = start()?;
+    limit_bytes(&cluster, 3 * PIECE + PIECE / 2)?;
+    let mount = cluster.mount()?;
+    let path = mount.join("v/temporary");
+    let mut file = File::create_new(&path)?;
+    fs::remove_file(&path)?;
+    let content = files::noise(1, 3 * PIECE);
+    for piece in content.chunks(PIECE) {
+        file.write_all(piece)?;
+        file.sync_all()?;
+    }
+    // A program that only reads its temporary file back would never learn of a failed commit.
+    ensure!(files::errno(file.write_all(&content[..PIECE])) == libc::EDQUOT);
+    let mut stored = vec![0; content.len()];
+    file.read_exact_at(&mut stored, 0)?;
+    ensure!(stored == content);
+    files::close(file)?;
+    cluster.finish([mount])
+}
+
+#[test]
 fn eight_writers_on_two_mounts_never_exceed_the_quota() -> Result<()> {
     const FILE_BYTES: usize = 300_000;
     const FILES: usize = 40;

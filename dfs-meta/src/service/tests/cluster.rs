@@ -35,15 +35,12 @@ use crate::{
 
 pub(super) const CHUNK_SIZE: u32 = 64 << 10;
 
-/// Settings with short intervals. The failure detector's timeouts stay long, because fake storage
-/// nodes only send heartbeats on demand.
+/// Settings with short intervals. Nodes and sessions never time out, because fake storage nodes
+/// send heartbeats and test clients renew only on demand.
 pub(super) fn fast_settings() -> LeaderSettings {
     LeaderSettings {
         tick: Duration::from_millis(20),
         heartbeat: Duration::from_millis(200),
-        suspect: Duration::from_secs(60),
-        dead: Duration::from_secs(120),
-        session_lease: Duration::from_secs(60),
         renewal: Duration::from_millis(50),
         gc_grace: Duration::from_millis(50),
         orphan_grace: Duration::from_millis(300),
@@ -54,16 +51,17 @@ pub(super) fn fast_settings() -> LeaderSettings {
             backoff: Duration::from_millis(50),
             ..RepairSettings::default()
         },
-        ..LeaderSettings::default()
+        ..no_failure_detection()
     }
 }
 
-/// The default settings, except that nodes which send no heartbeats stay alive however long a test
+/// The default settings, except that silent nodes and sessions stay alive however long a test
 /// takes.
 pub(super) fn no_failure_detection() -> LeaderSettings {
     LeaderSettings {
         suspect: Duration::from_secs(3600),
         dead: Duration::from_secs(7200),
+        session_lease: Duration::from_hours(1),
         ..LeaderSettings::default()
     }
 }

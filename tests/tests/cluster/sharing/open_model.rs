@@ -76,6 +76,12 @@ fn hidden_file_is_an_ordinary_file_on_its_own_mount() -> Result<()> {
 
 #[test]
 fn data_and_locks_of_open_files_outlast_outages() -> Result<()> {
+    (0..sequence_count()? / SEQUENCES_PER_OUTAGE).try_for_each(run_with_outage)
+}
+
+/// Runs one sequence on a cluster of its own. After repeated outages, the leader would keep the
+/// nodes suspect for longer than the mounts' timeout.
+fn run_with_outage(number: u64) -> Result<()> {
     // Outside the outages no call may fail, so a busy machine must not make a node suspect.
     let mut cluster = Cluster::builder()
         .meta_flag("--suspect-timeout", "10s")
@@ -88,8 +94,6 @@ fn data_and_locks_of_open_files_outlast_outages() -> Result<()> {
         cluster.mount_with("timeout=3s,write_behind")?,
     ];
     let roots: Vec<_> = mounts.iter().map(Mount::path).collect();
-    for number in 0..sequence_count()? / SEQUENCES_PER_OUTAGE {
-        Sequence::new(number, &roots).run(Some(&mut cluster))?;
-    }
+    Sequence::new(number, &roots).run(Some(&mut cluster))?;
     cluster.finish(mounts)
 }

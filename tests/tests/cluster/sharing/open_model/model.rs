@@ -4,10 +4,16 @@
 //! file can be in. A call that has to commit, and each observation, removes the states that
 //! contradict it.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use dfs_tests::readers::{self, ReadMethod};
+
+/// Time within which sendfile(2) follows a commit.
+const SENDFILE_DELAY: Duration = Duration::from_secs(1);
 
 /// A change of the content.
 pub(super) enum Edit {
@@ -53,6 +59,9 @@ struct HostModel {
     /// What mappings and sendfile(2) may show: each view since the last refresh, with the host's
     /// later edits on top.
     cached_views: BTreeSet<Vec<u8>>,
+    /// The views that a refresh has found truncated, and when. FUSE cannot reduce the kernel's
+    /// size, so sendfile(2) may still show their ends for [`SENDFILE_DELAY`].
+    truncated_views: Vec<(Instant, Vec<u8>)>,
 }
 
 pub(super) struct FileModel {
@@ -96,6 +105,7 @@ impl FileModel {
         let HostModel {
             edits,
             cached_views,
+            ..
         } = &mut self.hosts[host];
         for mut view in std::mem::take(cached_views) {
             edit.apply(&mut view);
@@ -118,7 +128,14 @@ impl FileModel {
 
     /// Records a call that brings the mappings of `host` up to date.
     pub(super) fn refresh(&mut self, host: usize) {
-        self.hosts[host].cached_views = self.views(host);
+        let views = self.views(host);
+        let size = views.iter().map(Vec::len).min().expect("has a state");
+        let host = &mut self.hosts[host];
+        let earlier = std::mem::replace(&mut host.cached_views, views);
+        let truncated = earlier.into_iter().filter(|view| view.len() > size);
+        let now = Instant::now();
+        host.truncated_views
+            .extend(truncated.map(|view| (now, view)));
     }
 
     /// Checks the size that stat(2) has returned on `host`.
@@ -135,17 +152,25 @@ impl FileModel {
         Ok(())
     }
 
-    /// Checks the bytes that a read of `length` bytes at `offset` has returned on `host`.
+    /// Checks the bytes that a read of `length` bytes at `offset`, begun at the time `began`, has
+    /// returned on `host`.
     pub(super) fn check_read(
         &mut self,
         host: usize,
         method: ReadMethod,
         offset: usize,
         length: usize,
+        began: Instant,
         bytes: &[u8],
     ) -> Result<()> {
         if method != ReadMethod::Read {
-            let views = &self.hosts[host].cached_views;
+            let host = &self.hosts[host];
+            let size = host.cached_views.iter().map(Vec::len).min().unwrap_or(0);
+            let is_past_end = method == ReadMethod::Sendfile && offset + bytes.len() > size;
+            let truncated = host.truncated_views.iter().filter_map(|(found_at, view)| {
+                (is_past_end && began < *found_at + SENDFILE_DELAY).then_some(view)
+            });
+            let views = host.cached_views.iter().chain(truncated);
             return readers::check(views, offset, length, bytes);
         }
         let possible = self.states_where(host, |view| readers::part(view, offset, length) == bytes);

@@ -12,7 +12,7 @@ use std::{
     process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -538,9 +538,10 @@ impl Sequence {
             length = length.min(self.model.size_min(handle.host).saturating_sub(offset));
         }
         self.record_on(handle, &format!("{method:?} {length} bytes at {offset}"));
+        let began = Instant::now();
         let bytes = readers::read(self.file(handle), method, offset as u64, length)?;
         self.model
-            .check_read(handle.host, method, offset, length, &bytes)
+            .check_read(handle.host, method, offset, length, began, &bytes)
     }
 
     fn read_by_name(&mut self, host: usize, method: ReadMethod) -> Result<()> {
